@@ -60,6 +60,7 @@ from dfl_unlearn import (
     tune,
 )
 from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.reporting.plots.gap_against_cost import cost_figure
@@ -435,7 +436,14 @@ def panels(frame: pd.DataFrame) -> Iterator[CostPanel]:
     tuned = frame[(frame["budget"] != DEFAULTS) & (frame["request"] != MEMORIZED)]
     for (model, request), rows in tuned.groupby(["model", "request"], sort=False):
         lines = {
-            str(method): sorted(map(CostPoint, own["cost"], own["gap"], own["claim"]))
+            str(method): sorted(
+                map(
+                    CostPoint,
+                    own["cost"],
+                    own["gap"],
+                    map(GuaranteeStatement.of_status, own["claim"].fillna("")),
+                )
+            )
             for method, own in rows.groupby("method", sort=False)
             if method != NOISE_FLOOR
         }

@@ -72,6 +72,7 @@ BACK_REFERENCES = {
     # Inside a method:
     ("engine.trained_run", "simulation.folder.run_io"),  # TrainedRun.save
     ("engine.trained_run", "unlearning.storage.erasure"),  # TrainedRun.erase
+    ("engine.trained_run", "reporting.results.peer_privacy"),  # .privacy_by_peer
     ("engine.trained_run", "simulation.join_or_train_further"),  # .train and .join
     ("evaluation.evaluate_outcome", "evaluation.run_scores"),  # evaluate(run)
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features

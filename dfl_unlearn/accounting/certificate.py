@@ -29,6 +29,11 @@ from dfl_unlearn.accounting.certificate_evidence import (
     without_measured_value,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_delta
+from dfl_unlearn.accounting.guarantee_statement import (
+    NO_CLAIM,
+    SOME_PARAMETERS,
+    GuaranteeStatement,
+)
 from dfl_unlearn.accounting.ledger.entries import (
     SCOPES,
     NoiseMode,
@@ -61,6 +66,11 @@ ADAPTIVE = f"{_ADAPTIVE_NAME}: the guarantee covers requests fixed in advance on
 PRIVATE_BEFORE = "releases before an adaptive request"
 """Name of the assumption that extends a guarantee to adaptive requests."""
 KEPT_STATE = "pre-request state is kept at peers"
+POST_PROCESSING = "later events are post-processing"
+NO_LATER_EXCHANGE = "no later exchange of models"
+"""Names of the assumptions that fail when a later event ends a guarantee."""
+NOT_REFUTED = "no dependence on the forget set was measured"
+"""Name of the assumption that fails when a claim of exactness is refuted."""
 WEAK = "weak: ε > 10"
 VACUOUS_ABOVE = 50
 """Above this epsilon, an event of probability e^-50 < 10^-21 may become certain."""
@@ -361,15 +371,34 @@ class Certificate:
             self._check_noise()
 
     @property
+    def statement(self) -> GuaranteeStatement:
+        """The guarantee as tables, figures, ledgers and receipts word it."""
+        violated = {x.name for x in self.assumptions if x.state == "violated"}
+        # A guarantee of at-peer holds only in a network of one peer, so it covers all.
+        scope = "joint" if self.method == "at-peer" else self.scope
+        limits = GuaranteeStatement.of_status(self.status, scope).limits
+        if self.covers != ("all",):
+            limits += (SOME_PARAMETERS,)
+        # A certified result with ε = 0 still has noise, so it is not called exact.
+        is_exact = self.status != "certified" and (self.epsilon, self.delta) == (0, 0)
+        return GuaranteeStatement(
+            status=self.status,
+            is_exact=is_exact,
+            limits=limits,
+            has_ended=not violated.isdisjoint((POST_PROCESSING, NO_LATER_EXCHANGE)),
+            is_refuted=NOT_REFUTED in violated,
+        )
+
+    @property
     def summary(self) -> tuple[str, str, str]:
         """Three lines: status, conditions and observers; guarantee; main limitation."""
+        status = str(self.statement).upper()
         if self.status == "heuristic":
             reasons = "; ".join(self.reasons)
-            head = f"HEURISTIC — not a certified (ε,δ) guarantee: {reasons}"
+            head = f"{status} — not a certified (ε,δ) guarantee: {reasons}"
         elif self.status == "pending":
-            head = f"PENDING — {self.reasons[0]}"
+            head = f"{status} — {self.reasons[0]}"
         else:
-            status = self.status.upper().replace("_", " ")
             condition = (
                 f"Condition: {'; '.join(self.reasons)}. " if self.reasons else ""
             )
@@ -668,6 +697,13 @@ def certify(
         reference=reference,
         adaptive=adaptive,
     )
+
+
+def statement_of(certificate: Certificate | None) -> GuaranteeStatement:
+    """Return the statement of a certificate, or that there is none."""
+    if certificate is None:
+        return GuaranteeStatement(status=NO_CLAIM)
+    return certificate.statement
 
 
 def with_folder_exposure(certificate: Certificate, *lines: str) -> Certificate:

@@ -113,6 +113,8 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         )
     else:
         print_even_if_quiet(wrap_indented(outcome.certificate.to_text(), text_width()))
+    if outcome.refutation:
+        print_even_if_quiet(f"{outcome.guarantee}. {outcome.refutation}")
     if privacy := outcome.privacy:
         print_even_if_quiet(f"privacy of each retained sample: {privacy}")
 
@@ -159,6 +161,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         if certificate is None
         else json.loads(certificate.to_json()),
         **({"privacy": privacy._asdict()} if (privacy := outcome.privacy) else {}),
+        "guarantee": str(outcome.guarantee),
         "status": outcome.status,
         "pending": {str(i): outcome.residual_influence[i][0] for i in outcome.pending},
         "notes": [*outcome.notes, *([note] if note else [])],

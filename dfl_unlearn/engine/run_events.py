@@ -11,7 +11,15 @@ from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import CLAIMED, Certificate, downgrade
+from dfl_unlearn.accounting.certificate import (
+    CLAIMED,
+    NO_LATER_EXCHANGE,
+    NOT_REFUTED,
+    POST_PROCESSING,
+    Certificate,
+    downgrade,
+)
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 
 EventKind = Literal[
     "import", "training", "join", "request", "settings", "replacement", "erasure"
@@ -36,10 +44,12 @@ CORRECTS: frozenset[Source] = TRAINS | {"samples"}
 EVENTS = "events"
 """Key in a run's ``info`` of its events, once they include more than training."""
 
+REFUTED = "the models still depend on the forget set"
+"""The ``fault`` of a request whose claim of exactness was refuted; it is stored."""
+
 _ONE_PEER, _MESSAGES = ("release", "view"), ("view", "view_joint")
-_POST_PROCESSING = "later events are post-processing"
 _MIXED_AGAIN = Assumption(
-    name="no later exchange of models",
+    name=NO_LATER_EXCHANGE,
     value="training went on, a peer joined, or a request followed",
     source="proven",
     state="violated",
@@ -65,8 +75,8 @@ class RunEvent:
         reads: What it read, or None if that is unknown.
         protocol: The label of a request's protocol, or "".
         keeps_state: Whether a request left unreleased state at the peers.
-        fault: Why the certificate that an earlier version issued for a request does not
-            hold, or "".
+        fault: Why the certificate that was issued for a request does not hold, or "".
+            It is ``REFUTED``, or a mistake of an earlier version.
     """
 
     kind: EventKind
@@ -166,6 +176,20 @@ def current_certificates(
     return tuple(current)
 
 
+@dataclass(frozen=True)
+class ServedRequests:
+    """Tells a ledger how the guarantees stand; see ``current_certificates``."""
+
+    events: tuple[RunEvent, ...]
+    issued: tuple[Certificate | None, ...]
+    peers: int
+
+    def __call__(self) -> dict[str, GuaranteeStatement]:
+        """Return the present statement of each request that has a certificate."""
+        current = current_certificates(self.events, self.issued, self.peers)
+        return {claim.request_id: claim.statement for claim in current if claim}
+
+
 def _released_again(
     claim: Certificate, event: RunEvent, later: Certificate | None
 ) -> Certificate:
@@ -211,7 +235,7 @@ def _without_fault(claim: Certificate | None, fault: str) -> Certificate | None:
     if claim is None or not fault:
         return claim
     correct = Assumption(
-        name="issued correctly",
+        name=NOT_REFUTED if fault == REFUTED else "issued correctly",
         value="no",
         source="proven",
         state="violated",
@@ -234,5 +258,5 @@ def _unknown(event: RunEvent) -> Assumption:
 
 def _violated(value: str, note: str) -> Assumption:
     return Assumption(
-        name=_POST_PROCESSING, value=value, source="proven", state="violated", note=note
+        name=POST_PROCESSING, value=value, source="proven", state="violated", note=note
     )

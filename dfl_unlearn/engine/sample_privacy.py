@@ -54,13 +54,17 @@ def sample_epsilon(ledger: PrivacyLedger, events: Iterable[RunEvent]) -> float |
     """Return epsilon at the budget's delta; None without private training."""
     epsilon = ledger.public_epsilon("public", ledger.budget.delta_max)
     # The ledgers of version 0.2.0 and earlier do not record such requests.
-    bypassed = any(
+    bypassed = any(map(bypasses_noise, events))
+    return math.inf if bypassed and epsilon is not None else epsilon
+
+
+def bypasses_noise(event: RunEvent) -> bool:
+    """Return whether an event is a request that may have read samples without noise."""
+    return (
         event.kind == "request"
         and event.may_read("samples")
         and event.protocol != "at-peer.original"
-        for event in events
     )
-    return math.inf if bypassed and epsilon is not None else epsilon
 
 
 def sample_privacy(

@@ -69,7 +69,13 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     local_test_scores,
 )
 from dfl_unlearn.engine.run_device import on_run_device
-from dfl_unlearn.engine.run_events import EVENTS, TRAINS, RunEvent, current_certificates
+from dfl_unlearn.engine.run_events import (
+    EVENTS,
+    TRAINS,
+    RunEvent,
+    ServedRequests,
+    current_certificates,
+)
 from dfl_unlearn.engine.run_traffic import RequestSummary, run_traffic, training_spans
 from dfl_unlearn.engine.sample_privacy import SamplePrivacy, sample_privacy
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
@@ -93,6 +99,7 @@ from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.schedules import schedules
 
 if TYPE_CHECKING:
+    from dfl_unlearn.reporting.results.peer_privacy import PeerPrivacyTable
     from dfl_unlearn.unlearning.storage.erasure import Erasure
 
 CONTINUED = "continued"
@@ -126,6 +133,7 @@ class CarriedOut:
             retraining keeps, such as the default training settings.
         neighbors: The former neighbours of a requester that left the topology.
         summary: Its communication cost and the accuracy after it; None if unknown.
+        adaptive: Whether it was chosen after seeing released models.
     """
 
     request_id: str
@@ -141,6 +149,7 @@ class CarriedOut:
     lasting: tuple[str, ...] = field(default=(), compare=False)
     neighbors: tuple[int, ...] = field(default=(), compare=False, repr=False)
     summary: RequestSummary | None = field(default=None, compare=False, repr=False)
+    adaptive: bool = field(default=False, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,6 +216,10 @@ class TrainedRun:
 
     def __post_init__(self) -> None:
         """Fix the noise of private training, and tell the ledger whose it is."""
+        if self.carried_out:
+            issued = tuple(past.certificate for past in self.carried_out)
+            served = ServedRequests(self.events, issued, self.topology.n)
+            object.__setattr__(self, "ledger", self.ledger.with_guarantees(served))
         if self.config.private is not None:
             object.__setattr__(self, "config", self.config.calibrated())
             _note_training_provenance(self)
@@ -215,6 +228,24 @@ class TrainedRun:
     def privacy(self) -> SamplePrivacy | None:
         """``epsilon`` and ``delta`` of each sample; None without private training."""
         return sample_privacy(self.ledger, self.events, self.data, self.model)
+
+    def privacy_by_peer(self) -> "PeerPrivacyTable":
+        """Return how exposed each peer's retained and forgotten samples are now.
+
+        Print the table, or call its ``to_frame()``, which describes the columns.
+
+        Example:
+            >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
+            >>> data = PeerData.load("digits", peers=3)
+            >>> run = simulate("ring", data, "logistic", rounds=2)
+            >>> run = unlearn(run, ForgetRequest.whole_peer(1), "retrain").as_run()
+            >>> frame = run.privacy_by_peer().to_frame()
+            >>> frame["retained-epsilon"].tolist(), frame["guarantee"].tolist()
+            ([inf, nan, inf], ['', 'exact', ''])
+        """
+        from dfl_unlearn.reporting.results.peer_privacy import PeerPrivacyTable
+
+        return PeerPrivacyTable.of(self)
 
     @property
     def score(self) -> Literal["accuracy", "mse", "loss", "metric"]:
@@ -932,6 +963,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["privacy"] = (
             f"each {'retained ' * bool(run.carried_out)}sample: {privacy}"
         )
+        if (private := run.config.private) is not None:
+            facts["privacy"] += f"; noise multiplier {private.noise_multiplier:.4g}"
     if "faults" in run.info:
         facts["faults"] = format_fault_counts(run.info["faults"]["totals"])
     if run.joins:

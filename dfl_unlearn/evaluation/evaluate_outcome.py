@@ -55,7 +55,7 @@ from dfl_unlearn.tracing.spread_scores import (
     INFLUENCE_METRICS,
     SpreadScores,
 )
-from dfl_unlearn.unlearning.contracts import Outcome, format_settings
+from dfl_unlearn.unlearning.contracts import Outcome, format_settings, note_refutation
 
 _KEPT_BYTES = CACHE_BYTES // 4  # between two calls of a ``SharedEvaluation``
 _QUIET_SECONDS = 5.0
@@ -337,6 +337,7 @@ def _refutations(outcome: Outcome, scores: Mapping[str, float]) -> tuple[str, ..
         return ()
     sentence = f"{outcome.label}, request {outcome.request.request_id}: {reason}"
     _log.warning("%s", sentence)
+    note_refutation(outcome, reason)
     return (sentence,)
 
 

@@ -15,7 +15,7 @@ classified correctly; its complement, unlearning accuracy (UA), is not reported.
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.method_comparison_rows import (
     CLAIMS,
@@ -116,6 +117,14 @@ class Row:
     delta: float | None
     reasons: tuple[str, ...]
     note: str
+
+    @property
+    def statement(self) -> GuaranteeStatement:
+        """The ``certificate`` as tables and figures word it."""
+        statement = GuaranteeStatement.of_status(self.certificate)
+        if self.certificate == "certified_conditional":
+            return replace(statement, is_exact=(self.epsilon, self.delta) == (0, 0))
+        return statement
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -391,7 +400,7 @@ def _format_cells(row: Row, names: Sequence[str]) -> tuple[str, ...]:
             cells.append(f"{100 * mean:.1f}±{100 * std:.1f}")
         else:
             cells.append(f"{mean:.3g}±{std:.1g}")
-    claim = str(row.certificate)
+    claim = str(row.statement)
     if row.epsilon is not None and row.delta is not None:
         claim += f" ({round_up(row.epsilon, 4):g}, {round_up(row.delta, 4):g})"
     cells += [f"{100 * x:.2f}" for x in (row.gap, row.paired_gap, row.std)]

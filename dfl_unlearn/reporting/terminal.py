@@ -87,7 +87,14 @@ def certificate_lines(outcomes: Sequence[Outcome]) -> list[str]:
     claims = [o.certificate for o in outcomes if o.certificate is not None]
     shared = len(claims) > 1 and len({claim.uncovered for claim in claims}) == 1
     lines = []
-    for head, amount, limit in (claim.summary for claim in claims):
+    for outcome in outcomes:
+        if outcome.certificate is None:
+            continue
+        if outcome.refutation:
+            head = f"{str(outcome.guarantee).upper()} — {outcome.label}."
+            lines += wrap_lines(f"{head} {outcome.refutation}", later="  ")
+            continue
+        head, amount, limit = outcome.certificate.summary
         lines += [*wrap_lines(head, later="  "), *wrap_lines(amount, later="    ")]
         lines += [] if shared else wrap_lines(limit, later="    ")
     if shared:

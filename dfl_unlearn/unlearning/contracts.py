@@ -4,7 +4,7 @@ import difflib
 import html
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -21,8 +21,9 @@ from dfl_unlearn._core.key_value_format import (
 )
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._moved import forward_moved_names
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certificate import Certificate, statement_of
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
@@ -32,7 +33,7 @@ from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
-from dfl_unlearn.engine.run_events import RunEvent, Source
+from dfl_unlearn.engine.run_events import REFUTED, RunEvent, ServedRequests, Source
 from dfl_unlearn.engine.run_traffic import RequestSummary
 from dfl_unlearn.engine.sample_privacy import SamplePrivacy, sample_privacy
 from dfl_unlearn.engine.state import PeerState
@@ -83,6 +84,8 @@ __all__ = [
 ]
 
 OutcomeStatus = Literal["complete", "incomplete", "held_for_review"]
+
+_REFUTATION = "_refutation"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,6 +183,24 @@ class Outcome:
     reads: frozenset[Source] | None = None
     statistics: Mapping[str, Any] | None = None
     chosen: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Tell the attempt's ledger how the guarantees stand after this request."""
+        if self.ledger is not self.run.ledger and not self.request.is_nothing:
+            self.ledger.guarantees = partial(
+                _guarantees_after, self.run, self.protocol, self.reads, self.certificate
+            )
+
+    @property
+    def refutation(self) -> str:
+        """Why a measurement has refuted its claim of exactness; "" if none has."""
+        return str(vars(self).get(_REFUTATION, ""))
+
+    @property
+    def guarantee(self) -> GuaranteeStatement:
+        """The guarantee as tables and figures word it; ``str`` gives the words."""
+        statement = statement_of(self.certificate)
+        return replace(statement, is_refuted=True) if self.refutation else statement
 
     @cached_property
     def data(self) -> PeerData:
@@ -292,8 +313,7 @@ class Outcome:
     def __repr__(self) -> str:
         """Return the protocol, request and certificate status in one line."""
         return validate.strip_control_chars(
-            f"Outcome({self.label} on {self.request!r}: "
-            f"{format_certificate_status(self.certificate)})"
+            f"Outcome({self.label} on {self.request!r}: {format_guarantee(self)})"
         )
 
     def _repr_html_(self) -> str:
@@ -309,7 +329,7 @@ class Outcome:
             for key, text in self._summary.items()
         )
         claim = self.certificate
-        shown = "no certificate" if claim is None else claim._repr_html_()
+        shown = self.guarantee if claim is None else claim._repr_html_()
         return f"<h4>{title}</h4><table>{cells}</table>{shown}"
 
     def module(self, peer: int | str, *, preprocess: bool | None = None) -> nn.Module:
@@ -366,6 +386,7 @@ class Outcome:
         event = replace(
             request_event(self.run, self.protocol, self.reads),
             keeps_state=holds_unreleased_state(self.state, self.personal),
+            fault=REFUTED if self.refutation else "",
         )
         model = self.run.model.without(self.request)
         data = with_cleared_tests_forgotten(self.data.without(self.request), model)
@@ -421,6 +442,7 @@ class Outcome:
             departed=self.departed,
             lasting=tuple(each.name for each in lasting),
             certificate=self.certificate,
+            adaptive=self.request.adaptive,
             neighbors=tuple(j for i in leaving for j in self.run.topology.graph[i]),
             summary=RequestSummary.of(
                 self.run.config,
@@ -475,6 +497,25 @@ def request_event(
         reads=recorded or sources_read(protocol, run),
         protocol=label_of(protocol),
     )
+
+
+def note_refutation(outcome: Outcome, reason: str) -> None:
+    """Let an outcome remember that a measurement refuted its claim of exactness."""
+    remembered = vars(outcome)
+    remembered[_REFUTATION] = reason
+    remembered.pop("_summary", None)
+
+
+def _guarantees_after(
+    run: TrainedRun,
+    protocol: UnlearningProtocol,
+    reads: frozenset[Source] | None,
+    certificate: Certificate | None,
+) -> dict[str, GuaranteeStatement]:
+    """Return the guarantees of a run's requests after one more, and that of this."""
+    events = (*run.events, request_event(run, protocol, reads))
+    issued = (*(past.certificate for past in run.carried_out), certificate)
+    return ServedRequests(events, issued, run.topology.n)()
 
 
 protocols: Registry[UnlearningProtocol] = Registry(
@@ -542,15 +583,13 @@ _COVERS = {
 }
 
 
-def format_certificate_status(certificate: Certificate | None) -> str:
-    """Format a certificate's status and privacy parameters."""
-    if certificate is None:
-        return "no certificate"
-    words = certificate.status.replace("_", ", ")
-    if certificate.epsilon is None or certificate.status == "exact":
-        return words
+def format_guarantee(outcome: Outcome) -> str:
+    """Format an outcome's guarantee, with the privacy parameters unless it is exact."""
+    statement, certificate = outcome.guarantee, outcome.certificate
+    if certificate is None or statement.is_exact or not statement.holds:
+        return str(statement)
     return (
-        f"{words}: ε = {round_up(certificate.epsilon):g}, "
+        f"{statement}: ε = {round_up(certificate.epsilon or 0.0):g}, "
         f"δ = {round_up(certificate.delta or 0.0):g} ({_COVERS[certificate.scope]})"
     )
 

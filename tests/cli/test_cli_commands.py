@@ -12,7 +12,8 @@ import pytest
 from browser import launched, opened
 
 from dfl_unlearn import cli
-from dfl_unlearn.reporting.html.text_formatting import certificate_status_badge
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.reporting.html.text_formatting import guarantee_badge
 
 DOCS = Path(__file__).parents[2] / "docs"
 
@@ -127,7 +128,9 @@ def test_the_network_is_on_the_first_screen_of_the_demo_s_report(finished):
         box = page.tab.locator("#network").bounding_box()
         assert box["y"] + box["height"] <= 800
         # The widest guarantee must fit beside this table's nine columns.
-        badge = json.dumps(certificate_status_badge("certified_conditional"))
+        badge = json.dumps(
+            guarantee_badge(GuaranteeStatement.of_status("certified_conditional"))
+        )
         page.js(f"document.querySelector('.comparison .badge').outerHTML = {badge}")
         table = page.tab.locator(".comparison .scroll").first
         for width in (1100, 1200, 1250, 1280):
@@ -322,7 +325,7 @@ def test_a_request_from_a_file(runs, tmp_path, capsys):
     file.write_text('kind = "samples"\npeer = 2\nindices = [0, 3]\nadaptive = true\n')
     words = ("unlearn", "demo", "--runs", runs, "--request", file, "--no-reference")
     assert call(*words) == 0
-    assert "CERTIFIED CONDITIONAL" in capsys.readouterr().out.upper().replace("_", " ")
+    assert "CERTIFIED, CONDITIONAL" in capsys.readouterr().out
 
 
 def test_several_requests_from_a_file_in_order_or_as_one(tmp_path, capsys):

@@ -16,6 +16,7 @@ from oracles.twin import distances_around_fine_tuning, twin_samples
 from sequences import settings
 from sequences.custom_protocols import register
 from sequences.events import requests
+from sequences.expected_refusals import is_refused
 
 from dfl_unlearn import (
     ExecutionConfig,
@@ -169,10 +170,12 @@ def test_every_exact_protocol_leaves_nothing(setting):
     ]
     with reusing_data():
         for each in sorted(claiming, key=lambda each: each.kind):
-            try:
-                outcome = each.outcome(replace(run, refusals=type(run.refusals)()))
-            except DflUnlearnError:
+            fresh = replace(run, refusals=type(run.refusals)())
+            if is_refused(setting, each):
+                with pytest.raises(DflUnlearnError):
+                    each.outcome(fresh)
                 continue
+            outcome = each.outcome(fresh)
             if claims_exactness(outcome.certificate):
                 table = evaluate(outcome, names)
                 assert at_peers(table, PARAMETER_DISTANCE, "before").any(), each

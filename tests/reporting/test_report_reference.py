@@ -8,6 +8,6 @@ def test_exact_retraining_with_batches_is_not_called_a_run_that_never_had_the_da
     data = PeerData.load("gaussian-classes", peers=4)
     run = simulate("ring", data, "logistic", rounds=2)
     outcome = unlearn(run, ForgetRequest.samples(1, indices=[0]), "retrain")
-    line = _guarantee_line(outcome.certificate)
+    line = _guarantee_line(outcome.certificate, outcome.guarantee)
     assert "reusing the first run's batches" in line
     assert "never" not in line

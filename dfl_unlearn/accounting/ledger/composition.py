@@ -19,6 +19,7 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.gaussian import compose_gaussians, gaussian_epsilon
 from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.accounting.ledger.entries import (
     EVERYONE,
     LedgerEntry,
@@ -45,8 +46,9 @@ class LedgerRow:
         epsilon: Total epsilon at ``delta``.
         delta: The delta at which epsilon is reported.
         remaining: Epsilon left at the budget's delta, or None without a limit.
-        status: Certificate status of the last release seen, or ""; ``heuristic`` if
-            epsilon is infinite.
+        status: Certificate status of the last release seen, or "". It is lower if the
+            request's guarantee has ended since, and ``heuristic`` if epsilon is
+            infinite.
         pre_request: Messages from the owner that the observer received before any
             request, which have no epsilon; None if they were not counted.
         shared: Whether several members of a colluding set saw the same release, which
@@ -55,6 +57,7 @@ class LedgerRow:
             not distinguish requests.
         exposed: Number of distinct releases computed while the forget set was still in
             the data; no epsilon protects it in those.
+        guarantee: The status in the words of all other tables, or "".
     """
 
     owner: str
@@ -68,6 +71,7 @@ class LedgerRow:
     shared: bool = False
     request: str = ""
     exposed: int = 0
+    guarantee: str = ""
 
 
 def entries_by_request(entries: Sequence[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
@@ -229,6 +233,7 @@ def account_rows(
     observer: Observer | None = None,
     sent: Mapping[int, int] | None = None,
     releases: Sequence[LedgerEntry] = (),
+    present: Mapping[str, GuaranteeStatement] | None = None,
 ) -> tuple[LedgerRow, ...]:
     """Return the table rows of one owner's accounts.
 
@@ -242,6 +247,7 @@ def account_rows(
         observer: If given, only this observer, even if it has seen nothing.
         sent: Messages the owner sent to each peer before any request, if counted.
         releases: Entries of all owners, to count exposed releases.
+        present: The guarantees of requests as they stand now, by id.
 
     Returns:
         For each request: a row per observer, a row for all observers colluding if
@@ -268,6 +274,7 @@ def account_rows(
             observer=observer,
             sent=sent,
             releases=releases,
+            present=present or {},
         )
     )
 
@@ -282,6 +289,7 @@ def _rows_for_request(
     observer: Observer | None,
     sent: Mapping[int, int] | None,
     releases: Sequence[LedgerEntry],
+    present: Mapping[str, GuaranteeStatement],
 ) -> list[LedgerRow]:
     """Return the rows of one account; ``blank`` holds their common fields."""
     known = {one for some in {entry.observers for entry in entries} for one in some}
@@ -306,7 +314,7 @@ def _rows_for_request(
         peers = observer_peers(one)
         several = peers if len(peers) > 1 else ()
         apart = sum(len(entries_seen_by(entries, f"peer:{peer}")) for peer in several)
-        status = seen[one][-1].status if seen[one] else ""
+        statement = _statement(seen[one], epsilon, blank.request, present)
         rows.append(
             replace(
                 blank,
@@ -314,7 +322,8 @@ def _rows_for_request(
                 releases=len(seen[one]),
                 epsilon=epsilon,
                 remaining=None if most is None else max(0.0, most - spent),
-                status="heuristic" if status and math.isinf(epsilon) else status,
+                status=statement.status,
+                guarantee=str(statement),
                 pre_request=None
                 if sent is None
                 else sum(sent.get(peer, 0) for peer in peers),
@@ -323,6 +332,24 @@ def _rows_for_request(
             )
         )
     return rows
+
+
+def _statement(
+    seen: Sequence[LedgerEntry],
+    epsilon: float,
+    request: str,
+    present: Mapping[str, GuaranteeStatement],
+) -> GuaranteeStatement:
+    """Return the weaker of an account's last status and its request's present one."""
+    if not seen or not seen[-1].status:
+        return GuaranteeStatement()
+    last = seen[-1]
+    stored = "heuristic" if math.isinf(epsilon) else last.status
+    # The account of private training is about no request's forget set.
+    known = None if last.owner == EVERYONE else present.get(request or last.request_id)
+    if known is None:
+        return GuaranteeStatement.of_status(stored, last.scope)
+    return GuaranteeStatement.weakest([known, GuaranteeStatement.of_status(stored)])
 
 
 def table_cells(rows: Sequence[LedgerRow], delta: float) -> list[list[str]]:
@@ -337,7 +364,7 @@ def table_cells(rows: Sequence[LedgerRow], delta: float) -> list[list[str]]:
     groups = grouped((replace(row, observer=""), row.observer) for row in rows)
     for row, names in groups.items():
         several = f"{names[0]} … {names[-1]} ({len(names)})"
-        status = row.status or "-"
+        status = row.guarantee or row.status or "-"
         cells.append(
             [
                 row.owner,

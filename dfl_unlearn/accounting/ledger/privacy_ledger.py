@@ -11,7 +11,8 @@ requests.
 """
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from copy import copy as shallow_copy
 from dataclasses import replace
 from functools import partial, reduce
 from hashlib import sha256
@@ -22,6 +23,7 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.gaussian import gaussian_delta
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.accounting.ledger.append_only_file import Journal, read_journal
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget, filter_order_for
 from dfl_unlearn.accounting.ledger.composition import (
@@ -84,6 +86,9 @@ __all__ = [
 
 _log = logging.getLogger(__name__)
 
+Guarantees = Callable[[], Mapping[str, GuaranteeStatement]]
+"""Returns each request's guarantee as it stands now, by the request's id."""
+
 
 class PrivacyLedger:
     """Privacy accountant that tracks the loss of each owner to each observer.
@@ -99,6 +104,8 @@ class PrivacyLedger:
         provenance: By release id, the settings and models that tell it from another
             run's release with an equal entry. Runs supply it for ``merge``; the file
             does not hold it.
+        guarantees: Tells which guarantees later events have ended or weakened. Runs
+            supply it; with None, the table has the statuses that the entries store.
 
     Example:
         >>> from dfl_unlearn.accounting.mechanisms import GaussianMechanism
@@ -142,6 +149,7 @@ class PrivacyLedger:
         self.outbox: Outbox | None = None
         self.attempt: Attempt | None = None
         self.provenance: dict[str, Mapping[str, object]] = {}
+        self.guarantees: Guarantees | None = None
 
     @property
     def path(self) -> Path | None:
@@ -353,10 +361,9 @@ class PrivacyLedger:
         all_own = self._book.entries_of_owner(owner)
         default: Adjacency = "add_remove" if owner == EVERYONE else "unlearn"
         relation = all_own[0].mechanism.adjacency if all_own else default
-        curves = [
-            composed_rdp_curve(seen, relation)
-            for seen in self._entries_per_request(owner, observer, request)
-        ]
+        accounts = self._entries_per_request(owner, observer, request)
+        self._warn_if_misleading(owner, observer, accounts)
+        curves = [composed_rdp_curve(seen, relation) for seen in accounts]
         return reduce(RdpCurve.max, curves)
 
     def epsilon(
@@ -375,11 +382,16 @@ class PrivacyLedger:
         ``filter_order_for`` for its meaning.
 
         ``delta`` is the total, in [0, 1); the other arguments are those of ``spent``.
+
+        The account of a peer holds only the releases about its forgotten samples. An
+        account without entries gives 0 with a warning, since that means "nothing
+        recorded" and not "private". ``run.privacy_by_peer()`` tells how exposed each
+        peer is.
         """
-        return max(
-            total_epsilon(seen, delta, order=self.filter_order)
-            for seen in self._entries_per_request(owner, observer, request)
-        )
+        accounts = self._entries_per_request(owner, observer, request)
+        epsilon = self._largest_epsilon(accounts, delta)
+        self._warn_if_misleading(owner, observer, accounts)
+        return epsilon
 
     def public_epsilon(
         self, observer: Observer, delta: float, *, group_size: int = 1
@@ -403,7 +415,8 @@ class PrivacyLedger:
         cap = self.budget.cap(owner, observer)
         if cap is None:
             return None
-        return max(0.0, cap - self.epsilon(owner, observer, self.budget.delta_max))
+        accounts = self._entries_per_request(owner, observer, None)
+        return max(0.0, cap - self._largest_epsilon(accounts, self.budget.delta_max))
 
     def table(
         self,
@@ -435,6 +448,7 @@ class PrivacyLedger:
             validate.number(
                 error=InvalidPrivacyParameterError, at_least=0, below=1, delta=delta
             )
+        present = self._present_guarantees()
         return tuple(
             row
             for one in sorted(self._book.owners, key=observer_sort_key)
@@ -449,6 +463,7 @@ class PrivacyLedger:
                 observer=observer,
                 sent=None if sent is None else sent.get(one, {}),
                 releases=self._book.entries,
+                present=present,
             )
         )
 
@@ -467,6 +482,14 @@ class PrivacyLedger:
             return h.tag("p", "Privacy ledger: no noisy release has been recorded.")
         return h.table("Privacy ledger", head, rows)
 
+    def with_guarantees(self, guarantees: Guarantees) -> "PrivacyLedger":
+        """Return the same entries and file, as a run after other events sees them."""
+        if guarantees == self.guarantees:
+            return self
+        shared = shallow_copy(self)
+        shared.guarantees = guarantees
+        return shared
+
     def fork(self, path: Path | str | None = None) -> "PrivacyLedger":
         """Return an independent copy that does not share later entries.
 
@@ -480,6 +503,7 @@ class PrivacyLedger:
         )
         copy._lines, copy.attempt = list(self._lines), self.attempt
         copy.provenance = dict(self.provenance)
+        copy.guarantees = self.guarantees
         for entry in self._book.entries:
             copy._book.add_entry(entry)
         if path is not None:
@@ -679,6 +703,40 @@ class PrivacyLedger:
                     "merge: release %s counts once, which is right only if both "
                     "ledgers stem from one training; this could not be verified",
                     name,
+                )
+
+    def _present_guarantees(self) -> Mapping[str, GuaranteeStatement]:
+        return {} if self.guarantees is None else self.guarantees()
+
+    def _largest_epsilon(
+        self, accounts: list[list[LedgerEntry]], delta: float
+    ) -> float:
+        order = self.filter_order
+        return max(total_epsilon(seen, delta, order=order) for seen in accounts)
+
+    def _warn_if_misleading(
+        self, owner: str, observer: Observer, accounts: list[list[LedgerEntry]]
+    ) -> None:
+        """Warn of a total that looks like a guarantee, but is none."""
+        if not any(accounts):
+            _log.warning(
+                "ledger: the account of %s has no entry that %s has seen, so its zero "
+                'means "nothing recorded", and not that these samples are private; '
+                "run.privacy_by_peer() tells how exposed each peer is",
+                owner,
+                observer,
+            )
+        elif owner != EVERYONE:
+            present = self._present_guarantees()
+            served = {entry.request_id for seen in accounts for entry in seen}
+            ended = [x for x in sorted(served & present.keys()) if present[x].has_ended]
+            if ended:
+                _log.warning(
+                    "ledger: the guarantee of request %s has ended, so the account of "
+                    "%s covers its releases but not the present models; see "
+                    "run.privacy_by_peer()",
+                    ended[0],
+                    owner,
                 )
 
     def _entries_per_request(

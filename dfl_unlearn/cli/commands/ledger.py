@@ -1,6 +1,6 @@
 """``dfl-unlearn ledger``: show the privacy budget that a run has spent."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -52,7 +52,7 @@ def ledger(
         ),
     ] = False,
 ) -> None:
-    """Show the privacy budget spent, per data owner and observer.
+    """Show each peer's privacy, and the budget spent per data owner and observer.
 
     Example with two colluding observers: [bold]dfl-unlearn ledger demo --observer
     '{peer:0,peer:3}'[/bold].
@@ -102,6 +102,9 @@ def ledger(
             else "Messages sent before a request have no ε guarantee and cannot be "
             "recalled."
         )
+    if observer is None:  # the table concerns all observers
+        print_info("")
+        _print_by_peer(books, owner)
     if not books.private:
         print_info(f"{NO_NOISE[0].upper()}{NO_NOISE[1:]}.")
     elif observer != "public":
@@ -110,6 +113,19 @@ def ledger(
             _print_pairwise(books, owner, observer, delta, every_peer=False)
         except DflUnlearnError as error:  # e.g. the data are not in the folder
             print_info(f"No ε between peers (see pairwise_epsilon in Python): {error}")
+
+
+def _print_by_peer(books: "RunLedgers", owner: str | None) -> None:
+    """Print the privacy of every peer, or of one owner."""
+    from dfl_unlearn.accounting.ledger.entries import EVERYONE
+
+    table = books.by_peer()
+    if owner not in (None, EVERYONE):
+        own = [row for k, row in enumerate(table.rows) if owner == f"peer:{k}"]
+        table = replace(table, rows=tuple(own))
+    print_even_if_quiet("privacy by peer, for the run's present models:")
+    for line in str(table).split("\n"):
+        print_even_if_quiet(line)
 
 
 def _print_pairwise(

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +11,7 @@ from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.tuning_record import TuningRecord, with_tuning
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.evaluation.metrics import Direction
 from dfl_unlearn.experiment.sweeps.search_design import edge_of
 from dfl_unlearn.experiment.sweeps.tune_trials import (
@@ -20,7 +20,7 @@ from dfl_unlearn.experiment.sweeps.tune_trials import (
     TuningTrial,
     cost_limits,
 )
-from dfl_unlearn.reporting.results.comparison_rows import Column, format_guarantee
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
     CostPanel,
     CostPoint,
@@ -114,7 +114,7 @@ class TuneResult:
             the search space), ``objective``, each metric, ``cost`` and ``preparation``
             (fractions of retraining's gradients), ``claim``, ``eligible``, ``chosen``
             and ``reason``; then ``validation-accuracy``, ``signal-left``, and ``bytes``
-            and ``simulated-time`` as fractions of retraining's.
+            and ``simulated-time`` as fractions of retraining's, and ``guarantee``.
         """
         import pandas as pd
 
@@ -128,7 +128,7 @@ class TuneResult:
                 **trial.scores,
                 "cost": trial.cost,
                 "preparation": trial.preparation,
-                "claim": self._claim(search, trial),
+                "claim": self._claim(search, trial).status,
                 "eligible": any(trial is t for t in search.within(self.max_cost)),
                 "chosen": trial is self._choice(search),
                 "reason": trial.reason,
@@ -137,6 +137,7 @@ class TuneResult:
                 "bytes": trial.bytes,
                 "simulated-time": trial.time,
                 **({LOWER_BOUND: trial.time_is_lower_bound} if bounded else {}),
+                "guarantee": str(self._claim(search, trial)),
             }
             for search in self.searches
             for number, trial in enumerate(search.trials, 1)
@@ -203,9 +204,10 @@ class TuneResult:
         close = [t for t in intact if abs(t.objective - best) <= _SAME_GAP]
         return min(close, key=lambda trial: trial.share_of(self.max_cost))
 
-    def _claim(self, search: ProtocolSearch, trial: TuningTrial) -> str:
-        lowered = trial.claim in CLAIMED and len(search.trials) > 1
-        return "certified_conditional" if lowered else trial.claim
+    def _claim(self, search: ProtocolSearch, trial: TuningTrial) -> GuaranteeStatement:
+        if trial.guarantee.holds and len(search.trials) > 1:
+            return replace(trial.guarantee, status="certified_conditional")
+        return trial.guarantee
 
     def _text_table(self) -> TextTable:
         def score(trial: TuningTrial) -> str:
@@ -224,7 +226,7 @@ class TuneResult:
             costs = first.cost, trial.cost, trial.preparation
             given, tuned, preparation = (_percent(cost) for cost in costs)
             counts = map(str, (len(search.trials), len(search.within(self.max_cost))))
-            guarantee = format_guarantee(claim, trial.epsilon, ())
+            guarantee = claim.with_epsilon(trial.epsilon)
             row = [*counts, score(first), given, score(trial), tuned]
             row += [_percent(first.accuracy), _percent(trial.accuracy)] * scored
             row += [

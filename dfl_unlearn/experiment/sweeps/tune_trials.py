@@ -9,6 +9,7 @@ from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.metrics import Direction
 from dfl_unlearn.experiment.sweeps.benchmark import PROTOCOL
@@ -16,7 +17,6 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import protocol_table
 from dfl_unlearn.experiment.sweeps.search_design import Candidate
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import StoredTrial
-from dfl_unlearn.reporting.results.combined_guarantee import weakest
 from dfl_unlearn.reporting.results.matching_retraining import (
     ACCURACY_MARGIN,
     KEPT,
@@ -61,7 +61,7 @@ class TuningTrial:
         untouched: The same for the models before the request; NaN if it has none.
         cost: Its gradients as a fraction of retraining's, in the costliest setting.
         preparation: The same for the gradients that precede any request.
-        claim: Its weakest certificate status.
+        guarantee: Its weakest guarantee.
         epsilon: Its largest guaranteed epsilon, or 0.
         bytes: Like ``cost``, for the bytes sent.
         time: Like ``cost``, for the simulated time.
@@ -80,13 +80,18 @@ class TuningTrial:
     untouched: float = math.nan
     cost: float = math.nan
     preparation: float = math.nan
-    claim: str = ""
+    guarantee: GuaranteeStatement = NO_REQUEST
     epsilon: float = 0.0
     bytes: float = math.nan
     time: float = math.nan
     accuracy: float = math.nan
     left: float = math.nan
     time_is_lower_bound: bool = False
+
+    @property
+    def claim(self) -> str:
+        """Its weakest certificate status."""
+        return self.guarantee.status
 
     @property
     def costs(self) -> dict[str, float]:
@@ -157,7 +162,7 @@ class TrialReader:
             untouched=fmean(self._objective(trial, "before") for trial in done),
             cost=max(self._relative(trial, "cost") for trial in done),
             preparation=max(self._relative(trial, "preparation") for trial in done),
-            claim=row.claim,
+            guarantee=row.statement,
             epsilon=row.epsilon or 0.0,
             time_is_lower_bound=row.time_is_lower_bound,
             bytes=max(self._relative(trial, "cost", "bytes") for trial in done),
@@ -208,7 +213,7 @@ class ProtocolSearch:
 
 
 def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:
-    if weakest((first.claim, trial.claim)) != first.claim:
+    if trial.guarantee.strength < first.guarantee.strength:
         return True
     # A calibrated epsilon differs by rounding.
     return bool(first.epsilon) and trial.epsilon > first.epsilon * (1 + 1e-6)

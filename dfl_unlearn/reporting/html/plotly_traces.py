@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dfl_unlearn._core.wording import truncated
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.html.document import (
     escape_for_plotly,
     plotly_lines,
@@ -25,8 +26,8 @@ Trace = dict[str, Any]
 _LETTERS = 28  # longer labels leave no room for the figure on a phone
 FILLS = (
     "Colour and shape identify the method. A solid marker is exact or certified, a "
-    "pale one is certified under assumptions that this program could not prove, and a "
-    "hollow one is no guarantee."
+    "pale one rests on assumptions that this program could not prove or covers less "
+    "than all final models, and a hollow one is no guarantee."
 )
 
 
@@ -123,12 +124,12 @@ def method_colour(style: MethodStyle | None) -> str:
 
 
 def status_marker(
-    status: str, style: MethodStyle | None, size: int = 11
+    claim: GuaranteeStatement, style: MethodStyle | None, size: int = 11
 ) -> dict[str, Any]:
     """Return a method's marker, filled by its guarantee; None is a reference model."""
     if style is None:
         return {"color": "var(--ink)", "symbol": "line-ns-open", "size": 14}
-    colour, opacity = method_colour(style), fill_opacity(status)
+    colour, opacity = method_colour(style), fill_opacity(claim)
     pale = f"{style.colour}{round(255 * opacity):02x}" if opacity else "var(--paper)"
     return {
         "color": colour if opacity == 1 else pale,

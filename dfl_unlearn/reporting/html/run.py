@@ -59,6 +59,7 @@ def run_page(
         recovery_section(recovery_of_outcomes(view)),
         correction_dilution.dilution_section(view),
         h.Html() if opening else guarantees,
+        certificates.peer_privacy_section(view),
         pairwise_privacy.pairwise_privacy_section(view),
         certificates.audit_section(view),
         certificates.limitations_section(view),

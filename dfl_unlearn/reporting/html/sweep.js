@@ -126,7 +126,7 @@
   const colouring = function (number) {
     const { axes } = read();
     if (number === 0) return (point) => point.protocol;
-    if (number === 1) return (point) => point.claim.split(" at ε")[0].split(": ε")[0];
+    if (number === 1) return (point) => point.status;
     return (point) => `${axes[number - 2]} = ${point.place[number - 2]}`;
   };
 

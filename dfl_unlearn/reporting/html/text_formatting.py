@@ -6,13 +6,13 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
-def certificate_status_badge(status: str) -> Html:
-    """Return the badge of a certificate's status; heuristic never looks certified."""
-    return h.tag("span", CLAIM_WORDS[status], class_=f"badge {status}")
+def guarantee_badge(claim: GuaranteeStatement) -> Html:
+    """Return the badge of a guarantee; heuristic never looks certified."""
+    return h.tag("span", str(claim), class_=f"badge {claim.look}")
 
 
 def format_epsilon_delta(certificate: Certificate) -> str:

@@ -92,13 +92,14 @@ def plot(
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence``.
-            ``accuracy``, ``accuracy-bytes`` and ``requests`` also accept several runs
-            or run folders, as a list or a dictionary keyed by label. So does
+            ``accuracy``, ``accuracy-bytes``, ``epsilon`` and ``requests`` also accept
+            several runs or run folders, as a list or a dictionary by label. So does
             ``topology``, also with traces; it draws them in the same rounds and on one
             colour scale.
         name: For a run: ``comparison``, ``recovery``, ``topology``, ``influence-hops``,
             ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
-            ``accuracy-bytes``, ``methods``, ``dilution``, ``pairwise-epsilon``,
+            ``accuracy-bytes``, ``methods``, ``dilution``, ``epsilon``,
+            ``pairwise-epsilon``,
             ``requests``, ``unlearning`` (each peer's ``metric`` before and after each
             protocol), ``pictures`` (of an image generator), or a custom plot.
             For a sweep: ``comparison``, ``recovery``, ``lines``, ``heat``,

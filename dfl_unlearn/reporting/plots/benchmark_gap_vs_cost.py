@@ -89,7 +89,7 @@ def gap_against_cost(
         _draw_gap_vs_cost_panel(axes, own, styles)
     for axes in panels[len(chosen) :]:
         axes.set_axis_off()
-    shown = {str(row.certificate) for row in comparison.rows if row.setting in chosen}
+    shown = {row.statement for row in comparison.rows if row.setting in chosen}
     figure.legend(
         handles=guarantee_keys(shown),
         loc="outside lower left",
@@ -116,7 +116,7 @@ def _draw_gap_vs_cost_panel(
         if base is not row:
             axes.annotate("", (x, y), _place(base), arrowprops=arrow)
         axes.vlines(x, y, _height(row.paired_gap), color=GREY, linewidth=0.8)
-        axes.plot(x, y, zorder=3, **method_marker(styles[row.method], row.certificate))
+        axes.plot(x, y, zorder=3, **method_marker(styles[row.method], row.statement))
     _set_up_axes(axes, rows)
     _annotate_methods(axes, methods)
     left, bottom = axes.get_xlim()[0], axes.get_ylim()[0]

@@ -8,6 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import GREY, TWO_COLUMNS, log_axis, percent
 from dfl_unlearn.reporting.plots.method_marks import method_marker
@@ -131,8 +132,8 @@ def _draw_panel(
 def _frame_rows(panels: Sequence[CostPanel]) -> Rows:
     for panel in panels:
         references = {
-            "before": [(0.0, panel.untouched, "")],
-            "retrain": [(1.0, panel.retrained, "exact")],
+            "before": [(0.0, panel.untouched, NO_REQUEST)],
+            "retrain": [(1.0, panel.retrained, panel.retraining)],
         }
         for name, line in {**references, **panel.lines}.items():
             for cost, value, claim in line:

@@ -46,7 +46,6 @@ from dfl_unlearn.reporting.plots.topology import (
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
-    certificate_status,
     series_rows,
 )
 from dfl_unlearn.reporting.results.figure_data.influence import (
@@ -116,8 +115,7 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     for panel, curve in zip(panels, curves, strict=True):
         look = EVEN | {"marker": ".", "markersize": 4}
         if panel.world == "after":
-            status = certificate_status(panel.outcome.certificate)
-            look = method_marker(view.styles[panel.name], status, 4.2)
+            look = method_marker(view.styles[panel.name], panel.outcome.guarantee, 4.2)
             look["linewidth"] = 1.2
         # Curves near 0 coincide, so the legend gives their means.
         label = f"{escape_without_truncating(panel.name)}: {percent(panel.mean)}"

@@ -11,9 +11,12 @@ from matplotlib.path import Path
 from numpy.typing import NDArray
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.accounting.guarantee_statement import (
+    GuaranteeStatement,
+    strongest_first,
+)
 from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
     format_seeds,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
@@ -60,7 +63,9 @@ _OUTLINES: tuple[tuple[NDArray[np.float64], dict[str, int]], ...] = (
 )
 
 
-def method_marker(style: MethodStyle, status: str, size: float = 5.0) -> dict[str, Any]:
+def method_marker(
+    style: MethodStyle, claim: GuaranteeStatement, size: float = 5.0
+) -> dict[str, Any]:
     """Return the options of ``Axes.plot`` for a method's marker."""
     outline = _outline(style.symbol, style.angle)
     return {
@@ -68,35 +73,31 @@ def method_marker(style: MethodStyle, status: str, size: float = 5.0) -> dict[st
         "markersize": size * float(np.abs(outline.vertices).max()),
         "markeredgewidth": 0.9,
         "markeredgecolor": style.colour,
-        "markerfacecolor": _fill(style.colour, status),
+        "markerfacecolor": _fill(style.colour, claim),
         "color": style.colour,
     }
 
 
-def method_bar(colour: str, status: str) -> dict[str, Any]:
+def method_bar(colour: str, claim: GuaranteeStatement) -> dict[str, Any]:
     """Return the options of a method's bar; a heuristic result is hatched."""
-    hatch = {"heuristic": "////", "pending": "...."}.get(status)
-    return {"facecolor": _fill(colour, status), "edgecolor": colour, "hatch": hatch}
+    hatch = {"heuristic": "////", "pending": "...."}.get(claim.look)
+    return {"facecolor": _fill(colour, claim), "edgecolor": colour, "hatch": hatch}
 
 
-def statuses_by_label(
-    statuses: Iterable[str], look: Callable[[str], object]
-) -> dict[str, str]:
-    """Return a legend's labels, each with one of the statuses that look alike."""
-    shown = set(statuses)
-    alike = grouped((str(look(one)), one) for one in CLAIM_WORDS if one in shown)
-    return {
-        " or ".join(CLAIM_WORDS[one] for one in same): same[0]
-        for same in alike.values()
-    }
+def guarantees_by_label(
+    claims: Iterable[GuaranteeStatement], look: Callable[[GuaranteeStatement], object]
+) -> dict[str, GuaranteeStatement]:
+    """Return a legend's labels, each with one of the guarantees that look alike."""
+    alike = grouped((str(look(one)), one) for one in strongest_first(claims))
+    return {" or ".join(map(str, same)): same[0] for same in alike.values()}
 
 
-def guarantee_keys(statuses: Iterable[str]) -> list[Line2D]:
-    """Return legend entries that explain the fills of these statuses."""
+def guarantee_keys(claims: Iterable[GuaranteeStatement]) -> list[Line2D]:
+    """Return legend entries that explain the fills of these guarantees."""
     marker = partial(method_marker, MethodStyle(GREY, "circle"))
     return [
-        Line2D([], [], linestyle="", label=label, **marker(status))
-        for label, status in statuses_by_label(statuses, fill_opacity).items()
+        Line2D([], [], linestyle="", label=label, **marker(claim))
+        for label, claim in guarantees_by_label(claims, fill_opacity).items()
     ]
 
 
@@ -110,9 +111,9 @@ def spread_key(counts: Iterable[int], unit: str = "seed") -> Line2D:
     return Line2D([], [], label=f"mean ± SD, {label}", **look)
 
 
-def _fill(colour: str, status: str) -> str:
+def _fill(colour: str, claim: GuaranteeStatement) -> str:
     """Blend with white, since a line would show through a transparent fill."""
-    red, green, blue = 1 - fill_opacity(status) * (1 - np.array(to_rgb(colour)))
+    red, green, blue = 1 - fill_opacity(claim) * (1 - np.array(to_rgb(colour)))
     return to_hex((red, green, blue))
 
 

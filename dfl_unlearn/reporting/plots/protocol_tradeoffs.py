@@ -1,6 +1,5 @@
 """Figure that compares protocols by utility, forgetting and cost."""
 
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -13,7 +12,7 @@ from matplotlib.ticker import MaxNLocator
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import GREY, INK
-from dfl_unlearn.reporting.plots.method_marks import method_bar, statuses_by_label
+from dfl_unlearn.reporting.plots.method_marks import guarantees_by_label, method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     keep_rows,
@@ -75,7 +74,7 @@ def methods(view: ResultsView, figure: Figure) -> None:
         axes.tick_params(axis="y", length=0)
         axes.spines["left"].set_visible(False)
     bar = partial(method_bar, GREY)
-    keys = statuses_by_label((gap.claim for gap in test.gaps), bar)
+    keys = guarantees_by_label((gap.claim for gap in test.gaps), bar)
     legend_below(figure, [Patch(label=label, **bar(keys[label])) for label in keys])
     keep_rows(figure, lambda: _frame_rows(view, test, forget))
 
@@ -87,7 +86,7 @@ def _frame_rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
         ):
             yield {
                 "metric": shown.metric,
-                **asdict(gap),
+                **vars(gap),
                 "unit": shown.unit,
                 "score": score,
                 "gradients": outcome.cost.gradient_evaluations,

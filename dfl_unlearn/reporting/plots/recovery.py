@@ -8,7 +8,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_marker, spread_key
@@ -118,7 +117,7 @@ def _draw_panel(axes: Axes, panel: RecoveryPanel, tight: bool) -> list[Line2D]:
             steps = np.array([0, shift / 2, 0.5 + shift / 2, 1]) * (len(x) - 1)
             marks = sorted(set(steps.round().astype(int).tolist()))
             look["linewidth"] = 1.2
-        top = 3 if line.claim in CLAIMED else 2
+        top = 3 if line.claim.holds else 2
         keys += axes.plot(x, y, markevery=marks, zorder=top, **look)
         low, high = (y - spread).clip(0, 1), (y + spread).clip(0, 1)
         if spread.any() and bands and not flat:

@@ -16,6 +16,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.requests import draw_requests
+from dfl_unlearn.reporting.plots.spent_epsilon import draw_epsilon
 from dfl_unlearn.reporting.plots.topology import draw_topologies
 from dfl_unlearn.reporting.plots.training import (
     draw_accuracy_of_runs,
@@ -57,6 +58,7 @@ APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
 _OF_SEVERAL_RUNS = {
     "accuracy": draw_accuracy_of_runs,
     "accuracy-bytes": draw_accuracy_vs_bytes,
+    "epsilon": draw_epsilon,
     "requests": draw_requests,
 }
 

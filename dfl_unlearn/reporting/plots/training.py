@@ -1,7 +1,6 @@
 """Figures of training: accuracy, communication cost and consensus distance."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
 from itertools import cycle
 from typing import Any
 
@@ -12,6 +11,7 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.stats import format_bytes
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.plots._style import (
     CURVES,
@@ -37,7 +37,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
     PeerRange,
     Series,
     series_rows,
@@ -108,8 +107,8 @@ def _score_rows(scores: ScoreCurves) -> Rows:
     for t, *values in zip(
         scores.mean.x, scores.mean.y, scores.worst.y, scores.best.y, strict=True
     ):
-        yield {"round": t, **asdict(PeerRange("training", "", *values))}
-    yield from map(asdict, scores.final)
+        yield {"round": t, **vars(PeerRange("training", NO_REQUEST, *values))}
+    yield from map(vars, scores.final)
 
 
 @plots.register("accuracy-bytes")
@@ -190,7 +189,7 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         mark = _marker_style(claim, view.styles[label])
         name = escape_without_truncating(point.name)
         axes.plot(point.x, point.y, label=name, clip_on=False, **mark)
-        name = f"{name} ({CLAIM_WORDS[claim]})"
+        name = f"{name} ({claim})"
         keys.append(Line2D([], [], label=name, **mark))
     if shown.log_range:
         axes.set_ylim(shown.log_range)
@@ -205,7 +204,7 @@ def consensus(view: ResultsView, figure: Figure) -> None:
 
 
 def _distance_rows(shown: ConsensusCurve, names: Sequence[str]) -> Rows:
-    yield from series_rows([shown.training], "round", "distance", claim="")
+    yield from series_rows([shown.training], "round", "distance", claim=NO_REQUEST)
     for (claim, _), name, value in zip(
         shown.after, names, shown.distances, strict=True
     ):
@@ -260,8 +259,10 @@ def _draw_final_scores(
     axes.set_title("Final (separate scale)")
 
 
-def _marker_style(claim: str, style: MethodStyle | None) -> dict[str, Any]:
-    """Return an outcome's marker; its fill shows the certificate's status."""
+def _marker_style(
+    claim: GuaranteeStatement, style: MethodStyle | None
+) -> dict[str, Any]:
+    """Return an outcome's marker; its fill shows its guarantee."""
     if style is None:
         return {"marker": "|", "color": INK, "markersize": 11, "markeredgewidth": 1.6}
     mark = method_marker(style, claim, 6)

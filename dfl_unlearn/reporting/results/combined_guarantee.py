@@ -4,20 +4,10 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.accounting.ledger.entries import Scope
 from dfl_unlearn.evaluation.training_scores import describe_privacy
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
-    CLAIMS,
-    NO_CLAIM,
-    Attempt,
-)
-
-
-def weakest(statuses: Iterable[str]) -> str:
-    """Return the weakest status of certificates; "", for no request, is below all."""
-    return min(statuses, key=("", *CLAIMS).index, default=NO_CLAIM)
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,7 +15,7 @@ class CombinedGuarantee:
     """What the certificates of several runs guarantee together.
 
     Attributes:
-        status: The weakest status; "" for models that served no request.
+        statement: The weakest of their guarantees.
         epsilon: The largest epsilon if every run guarantees one, else None.
         nominal: The largest nominal epsilon; None if there is a guarantee or no
             certificate.
@@ -36,7 +26,7 @@ class CombinedGuarantee:
             without a request, what training spent.
     """
 
-    status: str = ""
+    statement: GuaranteeStatement = NO_REQUEST
     epsilon: float | None = None
     nominal: float | None = None
     scopes: tuple[Scope, ...] = ()
@@ -48,28 +38,28 @@ class CombinedGuarantee:
     def of(cls, attempts: Sequence[Attempt]) -> "CombinedGuarantee":
         """Combine the certificates of attempts; all tables and figures use this."""
         certificates = [a.certificate for a in attempts if a.certificate is not None]
-        status = weakest(attempt.claim for attempt in attempts)
+        statement = GuaranteeStatement.weakest(a.statement for a in attempts)
         epsilon = largest(attempt.epsilon for attempt in attempts)
         return cls(
-            status=status,
-            epsilon=epsilon if status in CLAIMED else None,
-            nominal=None if status in CLAIMED else epsilon,
+            statement=statement,
+            epsilon=epsilon if statement.holds else None,
+            nominal=None if statement.holds else epsilon,
             scopes=tuple(dict.fromkeys(c.scope for c in certificates)),
             noise_std=max((c.noise_std for c in certificates), default=0.0),
             retained_epsilon=largest(a.retained_epsilon for a in attempts),
         )
 
     @property
-    def holds(self) -> bool:
-        """Whether the status is a guarantee."""
-        return self.status in CLAIMED
+    def status(self) -> str:
+        """The weakest status; "" for models that served no request."""
+        return self.statement.status
 
     @property
     def words(self) -> str:
-        """The status as tables show it."""
+        """The statement, or what training spent if there was no request."""
         if not self.status:
             return describe_privacy(self.training_epsilon)
-        return CLAIM_WORDS[self.status]
+        return str(self.statement)
 
     @property
     def plottable_epsilon(self) -> float | None:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.stats import format_bytes, format_count, round_up
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.evaluation.metrics import direction_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
@@ -35,7 +36,6 @@ from dfl_unlearn.reporting.results.default_attack import (
     REFERENCE_ATTACK,
     describe_chance,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.matching_retraining import (
     MATCH_CAPTION,
     MATCH_TITLES,
@@ -348,7 +348,7 @@ class Row:
     def attempts(self) -> list[Attempt]:
         """The attempts of a protocol's runs."""
         own = self.trials if self.world == "after" else ()
-        return [trial.attempt for trial in own if trial.attempt]
+        return [attempt for trial in own if (attempt := trial.judged_attempt)]
 
     @property
     def outcome(self) -> Outcome | None:
@@ -376,6 +376,11 @@ class Row:
         return self._combined.status
 
     @property
+    def statement(self) -> GuaranteeStatement:
+        """The weakest guarantee of its runs."""
+        return self._combined.statement
+
+    @property
     def epsilon(self) -> float | None:
         """The largest guaranteed epsilon; None unless every run has one."""
         combined = self._combined
@@ -388,14 +393,14 @@ class Row:
 
     @property
     def guarantee(self) -> str:
-        """``claim`` and ``epsilon`` as text."""
+        """``statement``, ``epsilon`` and any incomplete outcome as text."""
         if not self.attempts:
             return self._combined.words if self.is_training else ""
-        states = (attempt.status for attempt in self.attempts)
-        return (
-            format_guarantee(self.claim, self.epsilon, states)
-            + ", REFUTED" * self.is_refuted
-        )
+        states = {attempt.status for attempt in self.attempts} - {"complete"}
+        words = [self.statement.with_epsilon(self.epsilon)]
+        if self.claim != "pending":
+            words += sorted(state.replace("_", " ") for state in states)
+        return ", ".join(words)
 
     @property
     def time_is_lower_bound(self) -> bool:
@@ -409,13 +414,12 @@ class Row:
     @property
     def is_exact(self) -> bool:
         """Whether all its runs are exact, if only under conditions."""
-        is_claimed = self.claim == "exact" or self.epsilon == 0
-        return is_claimed and not self.is_refuted
+        return self.statement.holds and self.epsilon == 0
 
     @property
     def is_refuted(self) -> bool:
         """Whether a run that is called exact has remaining influence."""
-        return self.world == "after" and any(t.refutation for t in self.trials)
+        return self.statement.is_refuted
 
     @property
     def both_guarantees(self) -> str:
@@ -508,13 +512,15 @@ def details_of(rows: Sequence[Row]) -> list[Detail]:
 
 
 def detail_columns(rows: Sequence[Row]) -> dict[str, list[Any]]:
-    """Return the last columns of a frame: details, and which times are lower bounds."""
-    columns = {
+    """Return a frame's columns of details, of lower bounds, and ``guarantee``."""
+    columns: dict[str, list[Any]] = {
         detail.name: [math.nan if x is None else x for x in map(detail.value, rows)]
         for detail in details_of(rows)
     }
     flags = [row.time_is_lower_bound for row in rows]
-    return columns | ({LOWER_BOUND: flags} if any(flags) else {})
+    if any(flags):
+        columns[LOWER_BOUND] = flags
+    return columns | {"guarantee": [str(row.statement) for row in rows]}
 
 
 def cost_scores(cost: Cost) -> dict[str, float]:
@@ -524,14 +530,6 @@ def cost_scores(cost: Cost) -> dict[str, float]:
         column.metric: math.nan if value is None else value
         for column, value in zip(COSTS, values, strict=True)
     }
-
-
-def format_guarantee(claim: str, epsilon: float | None, states: Iterable[str]) -> str:
-    """Format a certificate's status, its epsilon, and outcomes that are incomplete."""
-    words = [CLAIM_WORDS[claim], *([f"ε = {round_up(epsilon):g}"] if epsilon else [])]
-    if claim != "pending":
-        words += sorted(state.replace("_", " ") for state in {*states} - {"complete"})
-    return ", ".join(words)
 
 
 def row_legend(rows: Sequence[Row]) -> dict[str, str]:

@@ -1,10 +1,14 @@
 """Privacy ledgers of a run folder: the committed one, and one per trial outcome."""
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.accounting.ledger.composition import LedgerRow
 from dfl_unlearn.accounting.ledger.entries import (
     EVERYONE,
@@ -14,11 +18,22 @@ from dfl_unlearn.accounting.ledger.entries import (
 )
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
+from dfl_unlearn.engine.run_events import (
+    EVENTS,
+    RunEvent,
+    ServedRequests,
+    current_certificates,
+)
+from dfl_unlearn.engine.sample_privacy import SamplePrivacy, sample_epsilon
+from dfl_unlearn.engine.trained_run import CarriedOut, TrainedRun
 from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
+from dfl_unlearn.reporting.results.peer_privacy import PeerPrivacyTable
 from dfl_unlearn.simulation.folder.earlier_events import warn_of_stored_ledger
+from dfl_unlearn.simulation.folder.retained_data import LAYOUT
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
+    read_applied_requests,
     read_manifest_and_state,
     read_topology_config_round,
     stored_ledger_head,
@@ -120,6 +135,7 @@ class RunLedgers:
             if title == COMMITTED:
                 warn_of_stored_ledger(self.folder, book)
             book.budget = config.privacy_budget
+            book.guarantees = partial(self._guarantees, title)
             owners = {entry.owner for entry in book.entries}
             with reraise_as_corruption(f"{self.folder.root}/{self.places[title]}"):
                 sent = training_messages_by_owner(topology, config, owners, rounds)
@@ -127,6 +143,82 @@ class RunLedgers:
                 owner=owner, observer=observer, delta=delta, sent=sent
             )
         return found
+
+    def by_peer(self) -> PeerPrivacyTable:
+        """Return each peer's privacy; this needs no data, but they add caveats."""
+        if self._run is not None:
+            return PeerPrivacyTable.of(self._run)
+        topology, config, _ = read_topology_config_round(self.folder.root)
+        book = self._load(COMMITTED)
+        book.budget = config.privacy_budget
+        privacy = None
+        if (epsilon := sample_epsilon(book, self._events)) is not None:
+            unknown = (
+                "the initial weights and preprocessing (not checked without data)",
+            )
+            privacy = SamplePrivacy(epsilon, book.budget.delta_max, unknown)
+        issued = [past.certificate for past in self._applied]
+        present = current_certificates(self._events, issued, topology.n)
+        return PeerPrivacyTable.of_records(
+            topology.labels,
+            emptied=self._emptied_peers(),
+            privacy=privacy,
+            ledger=book,
+            requests=list(zip(self._applied, present, strict=True)),
+        )
+
+    @cached_property
+    def _manifest(self) -> dict[str, Any]:
+        return read_manifest_and_state(self.folder)[0]
+
+    @cached_property
+    def _applied(self) -> tuple[CarriedOut, ...]:
+        with reraise_as_corruption(f"{self.folder.root}/manifest.json"):
+            return read_applied_requests(self._manifest, self.folder)
+
+    @cached_property
+    def _run(self) -> TrainedRun | None:
+        """The run, if the manifest does not tell enough and the data are at hand."""
+        if self.private or (self._applied and EVENTS not in self._manifest["info"]):
+            with suppress(DflUnlearnError):
+                return load_run(self.folder.root)
+        return None
+
+    @cached_property
+    def _events(self) -> tuple[RunEvent, ...]:
+        """The run's events; what a request read is unknown if nothing records it."""
+        if self._run is not None:
+            return self._run.events
+        with reraise_as_corruption(f"{self.folder.root}/manifest.json"):
+            stored = self._manifest.get("info", {}).get(EVENTS, ())
+            events = tuple(map(RunEvent.from_json, stored))
+        if sum(event.kind == "request" for event in events) == len(self._applied):
+            return events
+        rounds = (past.round for past in self._applied)
+        return tuple(RunEvent(kind="request", round=t, reads=None) for t in rounds)
+
+    def _emptied_peers(self) -> set[int]:
+        """Return the peers whose samples were all forgotten, without reading any."""
+        with reraise_as_corruption(f"{self.folder.root}/manifest.json"):
+            whole = (x for x in self._manifest["forgotten"] if x["kind"] == "peer")
+            emptied = {peer for request in whole for peer in request["peers"]}
+            if self._applied and self.folder.path(LAYOUT).is_file():
+                sizes = self.folder.read_tensors(LAYOUT)["offsets"].diff().tolist()
+                for peer, size in enumerate(sizes):
+                    if size == sum(past.rows.get(peer, 0) for past in self._applied):
+                        emptied.add(peer)
+        return emptied
+
+    def _guarantees(self, title: str) -> dict[str, GuaranteeStatement]:
+        """Return the present guarantees of the applied requests, and a trial's own."""
+        issued = tuple(past.certificate for past in self._applied)
+        peers = read_topology_config_round(self.folder.root)[0].n
+        present = ServedRequests(self._events, issued, peers)()
+        place = f"outcomes/{title}/certificate.json"
+        if self.folder.path(place).is_file() and not self._is_committed(title):
+            claim = Certificate.from_json(self.folder.read_text(place))
+            present[claim.request_id] = claim.statement
+        return present
 
     @property
     def private(self) -> bool:
@@ -140,7 +232,7 @@ class RunLedgers:
         """
         if owner is not None:
             check_owner(owner=owner)
-        run = load_run(self.folder.root)
+        run = self._run or load_run(self.folder.root)
         if owner is None or owner == EVERYONE:
             peer = int((run.data.retained > 0).argmax())
         else:

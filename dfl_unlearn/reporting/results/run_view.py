@@ -10,6 +10,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.settings_serialization import settings_to_dicts
 from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.config import trainers
@@ -18,6 +19,7 @@ from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.evaluate_outcome import SharedEvaluation
 from dfl_unlearn.evaluation.peer_sample import peers_to_display
+from dfl_unlearn.evaluation.refutation import TWIN_METRICS, refutation
 from dfl_unlearn.evaluation.tables.metric_table import (
     NETWORK,
     WORLDS,
@@ -41,7 +43,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers
 from dfl_unlearn.tracing.exact_influence import best_influence
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
-from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.contracts import Outcome, note_refutation
 
 if TYPE_CHECKING:
     from dfl_unlearn.graph.verify import VerificationReport
@@ -97,6 +99,11 @@ class ResultsView:
                 f"tables: must be one per outcome, got {len(self.given)} for "
                 f"{len(self.outcomes)} outcomes; give evaluate(outcome) of each"
             )
+        for outcome, table in zip(self.outcomes, self.given or (), strict=False):
+            if outcome.guarantee.is_exact:
+                scores = network_scores(table, TWIN_METRICS)["after"]
+                if reason := refutation(outcome.certificate, scores):
+                    note_refutation(outcome, reason)
 
     def for_writing(self, path: str | Path) -> "ResultsView":
         """Return the view that may be written to a path without undoing an erasure.
@@ -173,6 +180,13 @@ class ResultsView:
     def certificates(self) -> tuple[Certificate | None, ...]:
         """One per outcome; None if the protocol gives no certificate."""
         return tuple(outcome.certificate for outcome in self.outcomes)
+
+    @property
+    def guarantees(self) -> tuple[GuaranteeStatement, ...]:
+        """One per outcome, after any test of exactness that the view's metrics name."""
+        if named := tuple(x for x in self.shown_metrics if x in TWIN_METRICS):
+            self.measured(named)
+        return tuple(outcome.guarantee for outcome in self.outcomes)
 
     @cached_property
     def asked(self) -> tuple[str, ...]:

@@ -156,8 +156,12 @@ def summarize_over_seeds(
         ]
     lines["asked"] = lines["point"].map(pd.Series(point_numbers).value_counts())
     front = points.loc[lines["point"]].reset_index(drop=True)
-    texts = lines.astype(dict.fromkeys((*_LINE, "how", "note", "claim"), "str"))
-    return front.join(texts[[*_LINE, *VALUES, *private, *traced]])
+    lines["refuted"] = [claim.statement.is_refuted for claim in claims]
+    lines["guarantee"] = [str(claim.statement) for claim in claims]
+    stated = ["refuted", "guarantee"] if lines["refuted"].any() else ["guarantee"]
+    worded = (*_LINE, "how", "note", "claim", "guarantee")
+    texts = lines.astype(dict.fromkeys(worded, "str"))
+    return front.join(texts[[*_LINE, *VALUES, *private, *traced, *stated]])
 
 
 def _add_reference_gap(rows: "pd.DataFrame") -> "pd.DataFrame":

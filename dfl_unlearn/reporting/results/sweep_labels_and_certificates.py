@@ -12,11 +12,13 @@ from dfl_unlearn._core.files.atomic_write import from_json, to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certificate import Certificate, statement_of
+from dfl_unlearn.accounting.guarantee_statement import NO_CLAIM, GuaranteeStatement
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.engine.sample_privacy import sample_epsilon
 from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.evaluation.refutation import refutation
 from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
     flatten_settings,
@@ -34,16 +36,6 @@ from dfl_unlearn.unlearning.support import support_of
 _log = logging.getLogger(__name__)
 
 RETIRED = "(0.1.0)"
-NO_CLAIM = "none"
-CLAIMS = (
-    NO_CLAIM,
-    "heuristic",
-    "pending",
-    "certified_conditional",
-    "certified",
-    "exact",
-)
-"""Certificate statuses, from weakest to strongest."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +50,8 @@ class Attempt:
     ``training_epsilon`` that was its target, if any. ``requester`` is the index of the
     first owner, and ``stated_requester`` the peer as the experiment gave it.
     ``earlier_epsilon`` is the retained epsilon before the request, and ``remarks`` are
-    the notes in the outcome's ``info``. The other fields are as in ``Outcome``.
+    the notes in the outcome's ``info``. The other fields are as in ``Outcome``; a
+    stored attempt has no ``refutation`` until it is judged by its metrics.
     """
 
     name: str
@@ -78,6 +71,7 @@ class Attempt:
     status: str = "complete"
     notes: tuple[Note, ...] = ()
     remarks: tuple[Note, ...] = ()
+    refutation: str = ""
 
     @classmethod
     def of(cls, outcome: Outcome, name: str) -> "Attempt":
@@ -96,7 +90,19 @@ class Attempt:
             status=outcome.status,
             notes=tuple(map(Note.of, outcome.notes)),
             remarks=_remarks(outcome.info),
+            refutation=outcome.refutation,
         )
+
+    def judged_by(self, scores: Mapping[str, float]) -> "Attempt":
+        """Return it with the ``refutation`` that its scores after unlearning give."""
+        reason = refutation(self.certificate, scores)
+        return replace(self, refutation=reason) if reason else self
+
+    @property
+    def statement(self) -> GuaranteeStatement:
+        """Its guarantee."""
+        statement = statement_of(self.certificate)
+        return replace(statement, is_refuted=True) if self.refutation else statement
 
     @property
     def claim(self) -> str:

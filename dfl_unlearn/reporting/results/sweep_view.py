@@ -16,8 +16,10 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
+    NETWORK,
     TEXT_COLUMNS,
     ResultsTable,
 )
@@ -284,6 +286,9 @@ class SweepView:
           ``set``, ``metric``, ``unit``
         - ``claim``: the weakest certificate status over the seeds; ``"none"`` without a
           certificate, "" if unknown or if ``world`` is not ``after``
+        - ``guarantee``: the same in the words of the printed table, which also say if a
+          claim is refuted or covers less than all final models. ``refuted`` is True in
+          the rows of a refuted claim, and absent if there is none
         - ``nominal_epsilon``: the largest epsilon of the certificates, guaranteed or
           not; for a heuristic one, the value that would hold under its assumptions
         - ``retained_epsilon``, only with private training: the largest epsilon of the
@@ -412,8 +417,19 @@ def attempts_by_point(
     view: SweepView, points: Mapping[str, Any]
 ) -> dict[tuple[Any, str, str], list[Attempt]]:
     """Group attempts by point, protocol and request, given each case's point."""
+    # A claim of exactness is judged by its distance to the twin, if that was measured.
+    rows = view._metric_rows
+    is_after = (rows["peer"] == NETWORK) & (rows["world"] == "after")
+    rows = rows[is_after & rows["metric"].isin(TWIN_METRICS)]
+    columns = ["case", "protocol", "request", "metric", "value"]
+    scores: dict[tuple[str, str, str], dict[str, float]] = {}
+    for case, protocol, request, metric, value in rows[columns].to_numpy(object):
+        scores.setdefault((case, protocol, request), {})[metric] = value
     return grouped(
-        ((points[case], attempt.name, attempt.request), attempt)
+        (
+            (points[case], attempt.name, attempt.request),
+            attempt.judged_by(scores.get((case, attempt.name, attempt.request), {})),
+        )
         for case, own in view.attempts.items()
         for attempt in own
     )

@@ -142,7 +142,8 @@ class TextTable:
             max(map(len, ["", *title, *cells]))
             for title, *cells in zip(titles, *full, strict=True)
         ]
-        widths[0] = max([0, *(len(r[0]) for _, rows in self.sections for r in rows)])
+        names = (row[0] for _, rows in self.sections for row in rows)
+        widths[0] = max(map(len, ["", *titles[0], *names]))
         parts = [range(1, size)]
         if sum(widths) + size + 1 > room and 1 < self.split_at < size - 1:
             cuts = sorted({1, 1 + self.leading, self.split_at, size})

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn.evaluation.refutation import refutation
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 
@@ -61,7 +60,12 @@ class Trial:
         return self.attempt is None and bool(self.scores)
 
     @property
+    def judged_attempt(self) -> Attempt | None:
+        """Its attempt, with any refutation that its scores give."""
+        return self.attempt and self.attempt.judged_by(self.scores.get("after", {}))
+
+    @property
     def refutation(self) -> str:
         """Why its scores refute its claim of exactness; "" if they do not."""
-        certificate = self.attempt.certificate if self.attempt else None
-        return refutation(certificate, self.scores.get("after", {}))
+        attempt = self.judged_attempt
+        return attempt.refutation if attempt else ""

@@ -558,6 +558,8 @@ def read_applied_requests(
         return None if text is None else Certificate.from_json(text)
 
     summaries = read_summaries(manifest, folder)
+    # Up to version 0.7.0, only the list of committed requests says so.
+    adaptive = [x["request_id"] for x in manifest["forgotten"] if x.get("adaptive")]
     return tuple(
         CarriedOut(
             request_id=past["request"],
@@ -570,6 +572,7 @@ def read_applied_requests(
             lasting=tuple(map(str, past.get("lasting", ()))),
             neighbors=tuple(map(int, past.get("neighbors", ()))),
             summary=summaries.get(past["request"]),
+            adaptive=bool(past.get("adaptive")) or past["request"] in adaptive,
         )
         for past in manifest.get("carried_out", ())  # absent in older folders
     )
@@ -591,6 +594,8 @@ def applied_request_to_dict(past: CarriedOut) -> dict[str, Any]:
         told["lasting"] = list(past.lasting)
     if past.neighbors:
         told["neighbors"] = list(past.neighbors)
+    if past.adaptive:
+        told["adaptive"] = True
     if past.attempt:
         told["attempt"] = past.attempt
     return told

@@ -10,6 +10,7 @@ from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import (
     CLAIMED,
     Certificate,
+    statement_of,
     with_folder_exposure,
 )
 from dfl_unlearn.data.forget import ForgetRequest
@@ -21,14 +22,13 @@ from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.personal_state import peers_with_operators
 from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
-    CarriedOut,
     TrainedRun,
     state_digest,
 )
 from dfl_unlearn.models.held_data import ModelWithData
 from dfl_unlearn.simulation.folder.feature_verification import transform_tensors
 from dfl_unlearn.simulation.folder.retained_data import JOINED_ROWS
-from dfl_unlearn.unlearning.requests.forget_set_reach import kept_by_retraining
+from dfl_unlearn.unlearning.requests.later_retraining import later_retraining
 from dfl_unlearn.unlearning.requests.table_statistics import with_statistics_for
 
 _ERASED = (
@@ -52,7 +52,6 @@ _NOT_REACHED = (
     "models and messages that peers or running programs still hold in memory",
     "features cached for other extractors or on other machines",
 )
-_RETRAINING = ("retrain", "fast-retrain", "short-retrain")
 _NOISE = {
     "simulated": "simulated, not for deployment: anyone with the seed, which this "
     "folder keeps, can recompute and subtract it",
@@ -159,19 +158,21 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
     for k, (past, certificate) in enumerate(
         zip(run.carried_out, certificates, strict=True)
     ):
-        covered = _later_retraining(run, past, certificates[k + 1 :])
+        covered = later_retraining(run, k, certificates)
         samples = sum(past.rows.values())
         held_out = not samples and run.data.preprocessing is not None
         size = "only test samples" if held_out else counted(samples, "sample")
         if on_graph := _graph_requests(run).get(past.request_id):
             size = describe_request(on_graph, labels)
         head = f"- {past.request_id}, {size}"
-        if certificate is None:
-            doubt = ", so the models may still depend on them"
-            yield f"{head}: no certificate{covered or doubt}"
-        else:
-            covered *= certificate.status != "exact"
-            yield f"{head}: {_status(certificate)}, by {certificate.method}{covered}"
+        line = f"{head}: {statement_of(certificate)}"
+        if certificate is not None:
+            line += f", by {certificate.method}"
+        if covered:
+            line += f"; {covered}"
+        elif certificate is None:
+            line += ", so the models may still depend on them"
+        yield line
         owners = (f"{n:,} of {format_peer(labels, i)}" for i, n in past.rows.items())
         if samples:
             yield f"  Samples: {', '.join(owners)}"
@@ -179,31 +180,9 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
     for certificate in map(Certificate.from_json, run.info.get(HELD_OUT, ())):
         yield (
             f"- {certificate.request_id}, only test samples, on which no peer trained: "
-            f"{_status(certificate)}, without changing the models"
+            f"{certificate.statement}, without changing the models"
         )
         yield from _guarantee_lines(certificate)
-
-
-def _later_retraining(
-    run: TrainedRun, past: CarriedOut, later: Sequence[Certificate | None]
-) -> str:
-    """Say whether the first later retraining covers a request's forget set."""
-    retrainings = (x for x in later if x and x.epsilon == 0 and x.method in _RETRAINING)
-    claim = next(retrainings, None)
-    if claim is None or past.pending:
-        return ""
-    retraining = f"the retraining of {claim.request_id}"
-    kept = kept_by_retraining(run, past)
-    if unstated := [name for name in kept if name not in claim.condition_names]:
-        return f"; {retraining} keeps what they may have set: {', '.join(unstated)}"
-    # Retraining does not hide why a forget set was chosen.
-    is_adaptive = past.certificate and past.certificate.adaptive
-    status = "certified conditional" if is_adaptive else _status(claim)
-    return f"; covered by {retraining} ({status})"
-
-
-def _status(certificate: Certificate) -> str:
-    return certificate.status.replace("_", " ")
 
 
 def _guarantee_lines(certificate: Certificate) -> Iterator[str]:

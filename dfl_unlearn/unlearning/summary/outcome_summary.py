@@ -12,7 +12,7 @@ from dfl_unlearn.data.request_description import (
 )
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.engine.trained_run import is_scored_on_training_texts
-from dfl_unlearn.unlearning.contracts import Outcome, format_certificate_status
+from dfl_unlearn.unlearning.contracts import Outcome, format_guarantee
 from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON
 from dfl_unlearn.unlearning.summary.forgetting_scores import ForgettingScores
 from dfl_unlearn.unlearning.summary.printed_names import (
@@ -43,10 +43,13 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     facts["protocol"] = (
         "none is needed" if is_held_out else format_protocol(outcome.protocol)
     )
-    facts["certificate"] = format_certificate_status(certificate)
-    if certificate is not None and certificate.status == "certified_conditional":
-        conditions = ", ".join(certificate.condition_names)
-        facts["certificate"] += f"; conditional on: {conditions}"
+    facts["certificate"] = format_guarantee(outcome)
+    if outcome.refutation:
+        facts["certificate"] += f". {outcome.refutation}"
+    elif certificate is not None and certificate.status == "certified_conditional":
+        # The words of an exact result end with "conditional".
+        link = " on" if outcome.guarantee.is_exact else "; conditional on"
+        facts["certificate"] += f"{link}: {', '.join(certificate.condition_names)}"
     if certificate is not None and certificate.is_vacuous:
         facts["certificate"] += f"; {VACUOUS}"
     if outcome.chosen:

@@ -8,6 +8,7 @@ from results.handmade import made_outcome, made_run, three_outcomes
 
 from dfl_unlearn import Topology
 from dfl_unlearn._core.stats import format_bytes, format_count
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -117,7 +118,10 @@ def test_a_hostile_name_is_drawn_as_it_is_written(drawn_texts):
 
 
 def test_a_heuristic_result_never_looks_like_a_certified_one():
-    bars = {status: method_bar("#0072b2", status) for status in STATUS}
+    bars = {
+        status: method_bar("#0072b2", GuaranteeStatement.of_status(status))
+        for status in STATUS
+    }
     assert bars["heuristic"]["hatch"]
     assert not bars["certified"]["hatch"]
     assert [s for s in bars if bars[s]["facecolor"] == "#0072b2"] == [

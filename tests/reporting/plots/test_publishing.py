@@ -23,6 +23,7 @@ from results.sweep_samples import privacy_sweep
 from scipy.spatial.distance import pdist
 
 from dfl_unlearn import ForgetRequest, PeerData, animate, influence, simulate
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.inline_display import DisplayedPath
 from dfl_unlearn.reporting.plots import plot
@@ -62,7 +63,7 @@ def named_run(names, graph=None):
 def test_methods_share_no_marker_and_only_variants_share_a_colour():
     own = ["mine", "mine rate=2", "fine-tune rounds=3", *(f"m{k}" for k in range(9))]
     styles = method_styles([*BUILT_IN, *own])
-    marks = [method_marker(style, "none")["marker"] for style in styles.values()]
+    marks = [method_marker(style, NO_REQUEST)["marker"] for style in styles.values()]
     middles = ((mark.vertices[1:] + mark.vertices[:-1]).round(6) for mark in marks)
     shapes = {frozenset(map(tuple, sides)) for sides in middles}
     assert len(shapes) == len(styles) == len({s.colour for s in styles.values()}) + 2

@@ -80,9 +80,11 @@ def test_a_guarantee_that_has_ended_has_no_bound():
 def test_private_training_adds_the_epsilon_of_each_sample():
     run, (outcome,) = served(["retrain"], trainer=dfl.DpGossip(noise_multiplier=2.0))
     figure = dfl.plot(run, "requests")
-    spent = figure.axes[3].lines[0].get_ydata()
-    known = [each.privacy.epsilon for each in (outcome.run, outcome, run, run)]
-    assert spent.tolist() == pytest.approx(known)
+    rounds, spent = figure.axes[3].lines[0].get_data()
+    before, after = spent[rounds == outcome.state.round]
+    known = [each.privacy.epsilon for each in (outcome.run, outcome, run)]
+    assert [before, after, spent[-1]] == pytest.approx(known)
+    assert spent[0] == 0
 
 
 def test_several_runs_have_the_colours_of_their_protocols():

@@ -191,7 +191,7 @@ def test_retraining_covers_an_adaptive_request_only_conditionally(tmp_path):
     adaptive = replace(FEW, adaptive=True)
     run = served(run, (adaptive, "retrain"), (LATER, "retrain"))
     line = first_line(run, tmp_path / "run")
-    assert line.endswith("covered by the retraining of r1 (certified conditional)")
+    assert line.endswith("covered by the retraining of r1 (exact, conditional)")
 
 
 @pytest.mark.parametrize("status", ["heuristic", "pending"])

@@ -335,7 +335,7 @@ def test_the_receipt_has_what_an_auditor_needs(tmp_path):
     for part in (
         f"dfl_unlearn {dfl_unlearn.__version__}",
         json.loads((run.folder / "done.json").read_text())["digest"],
-        "r0, 4 samples: certified conditional, by newton-fisher",
+        "r0, 4 samples: certified, conditional, by newton-fisher",
         "of peer 1 (north), ",
         "ε = 0.5, δ = 1e-06",
         "Condition: scale of the features: assumed (assumed public",

@@ -19,6 +19,7 @@ from dfl_unlearn.accounting.certificate import (
     certificate_limitations,
 )
 from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.pre_request_exposure import (
     Sent,
@@ -27,10 +28,6 @@ from dfl_unlearn.engine.messages.pre_request_exposure import (
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.html import glossary
 from dfl_unlearn.reporting.html import text_formatting as wording
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
-    certificate_status,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_notes import TABLE_NOTES
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -38,6 +35,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.contracts import Outcome
 
+_MOST_OPEN_PEERS = 20
 _LINE = 90  # characters of a reason in a collapsed certificate
 _MEANING = {
     "exact": "The result is distributed exactly as if the forget set had never been "
@@ -88,14 +86,29 @@ def guarantees_section(view: ResultsView) -> Html:
     stated = any(c and (c.epsilon or c.nominal_epsilon) for c in claims)
     earlier = (
         h.collapsible(
-            f"Applied request {claim.request_id}, by {claim.method}: "
-            f"{claim.status.replace('_', ', ')}",
-            h.join(h.tag("p", _guarantee_line(claim)), *_certificate_details(claim)),
+            f"Applied request {claim.request_id}, by {claim.method}: {claim.statement}",
+            h.join(
+                h.tag("p", _guarantee_line(claim, claim.statement)),
+                *_certificate_details(claim),
+            ),
         )
         for claim in applied
     )
     words = h.tag("p", glossary.PRIVACY) if stated else Html()
     return h.section("Guarantees", words, *earlier, certificate_blocks(view))
+
+
+def peer_privacy_section(view: ResultsView) -> Html:
+    """Return each peer's privacy; empty without noise or applied requests."""
+    if view.run.privacy is None and not view.run.carried_out:
+        return Html()
+    lead = "These values concern the run's present models."
+    if view.outcomes:
+        lead += " The protocols that are compared here have not been applied to them."
+    table = view.run.privacy_by_peer()._repr_html_()
+    if view.topology.n > _MOST_OPEN_PEERS:
+        table = h.collapsible(f"All {view.topology.n:,} peers", table)
+    return h.section("Privacy by peer", h.tag("p", lead), table)
 
 
 def certificate_blocks(view: ResultsView) -> Html:
@@ -106,8 +119,12 @@ def certificate_blocks(view: ResultsView) -> Html:
             if Note.of(note).kind not in TABLE_NOTES:
                 labels.setdefault(note, []).append(label)
     blocks = [
-        _certificate_block(label, outcome, [n for n in labels if labels[n] == [label]])
-        for label, outcome in zip(view.labels, view.outcomes, strict=True)
+        _certificate_block(
+            label, outcome, claim, [n for n in labels if labels[n] == [label]]
+        )
+        for label, outcome, claim in zip(
+            view.labels, view.outcomes, view.guarantees, strict=True
+        )
     ]
     shared = [f"{', '.join(own)}: {n}" for n, own in labels.items() if len(own) > 1]
     return h.join(*blocks, h.bullet_list(shared) if shared else Html())
@@ -147,16 +164,19 @@ def limitations_section(view: ResultsView) -> Html:
     )
 
 
-def _certificate_block(label: str, outcome: Outcome, notes: list[str]) -> Html:
+def _certificate_block(
+    label: str, outcome: Outcome, claim: GuaranteeStatement, notes: list[str]
+) -> Html:
     """Return one protocol's certificate with its assumptions and ledger."""
     certificate = outcome.certificate
-    status = certificate_status(certificate)
     summary = h.join(
-        h.tag("h3", label, wording.certificate_status_badge(status)),
-        h.tag("span", _guarantee_line(certificate)),
-        h.tag("span", _assumptions_line(certificate), class_="soft"),
+        h.tag("h3", label, wording.guarantee_badge(claim)),
+        h.tag("span", _guarantee_line(certificate, claim)),
+        h.tag(
+            "span", outcome.refutation or _assumptions_line(certificate), class_="soft"
+        ),
     )
-    parts: list[object] = [h.tag("p", _MEANING[status])]
+    parts: list[object] = [h.tag("p", outcome.refutation or _MEANING[claim.status])]
     if outcome.chosen:
         parts.append(h.tag("p", f"Chosen: {format_settings_line(outcome.chosen)}"))
     if certificate is not None:
@@ -194,7 +214,7 @@ def _certificate_block(label: str, outcome: Outcome, notes: list[str]) -> Html:
                         "no limit"
                         if row.remaining is None
                         else f"{-round_up(-row.remaining, 4):g}",
-                        CLAIM_WORDS.get(row.status, row.status or "-"),
+                        row.guarantee or "-",
                     )
                     for row, names in groups.items()
                 ],
@@ -205,19 +225,21 @@ def _certificate_block(label: str, outcome: Outcome, notes: list[str]) -> Html:
         parts.append(h.bullet_list(notes))
     body = h.join(*parts)
     return h.collapsible(
-        summary, body, glossary.glossary_for(body), class_=f"claim {status}"
+        summary, body, glossary.glossary_for(body), class_=f"claim {claim.look}"
     )
 
 
-def _guarantee_line(certificate: Certificate | None) -> str:
+def _guarantee_line(certificate: Certificate | None, claim: GuaranteeStatement) -> str:
     """Return one line on the guarantee and the adversary it holds against."""
-    if certificate is None or certificate.status not in CLAIMED:
+    if certificate is None or not claim.holds:
         return "Nothing is guaranteed."
     whom = SEES.get(certificate.scope)
     against = f", against {whom}" if whom else ""
     if certificate.status == "exact":
         return f"Indistinguishable from {certificate.reference}{against}."
     it = "It" if certificate.status == "certified" else "Under assumptions it"
+    if claim.is_exact:
+        return f"{it} is indistinguishable from {certificate.reference}{against}."
     line = f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
     return f"{line} This is {VACUOUS}." if certificate.is_vacuous else line
 

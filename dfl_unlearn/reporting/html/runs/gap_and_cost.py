@@ -14,9 +14,7 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     mean_with_range_whiskers,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
     PeerRange,
-    certificate_status,
 )
 from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
     RetrainingGaps,
@@ -32,15 +30,15 @@ def gap_and_cost_section(view: ResultsView) -> Html:
         return Html()
     metric = f"test-{view.run.score}"
     rows, tables = [], view.measured((metric,))
-    for label, outcome, table in zip(view.labels, view.outcomes, tables, strict=True):
+    for label, outcome, claim, table in zip(
+        view.labels, view.outcomes, view.guarantees, tables, strict=True
+    ):
         gap = excess(network_scores(table, [metric]), metric)
         cost = outcome.cost
         rows.append(
             (
                 label,
-                text_formatting.certificate_status_badge(
-                    certificate_status(outcome.certificate)
-                ),
+                text_formatting.guarantee_badge(claim),
                 _format_difference(gap, view.run.score),
                 f"{cost.gradient_evaluations:,}",
                 f"{cost.messages:,}",
@@ -145,7 +143,7 @@ def _gap_axis(shown: RetrainingGaps) -> dict[str, Any]:
 
 
 def _hover(shown: RetrainingGaps, gap: PeerRange) -> str:
-    return f" ({CLAIM_WORDS[gap.claim]})<br>{shown.metric}: {_format_gap(shown, gap)}"
+    return f" ({gap.claim})<br>{shown.metric}: {_format_gap(shown, gap)}"
 
 
 def _format_gap(shown: RetrainingGaps, gap: PeerRange) -> str:

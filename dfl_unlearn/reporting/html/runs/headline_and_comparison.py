@@ -5,7 +5,6 @@ from typing import Literal, NamedTuple
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.engine.trained_run import describe_events
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
@@ -16,7 +15,6 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     details_of,
     row_legend,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     comparison_tables,
@@ -147,12 +145,12 @@ def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
     scores += [h.as_html(detail.text(row)) for detail in details_of(table.rows)]
     if row.outcome is None:
         return [h.tag("span", row.method, class_="reference-row"), *scores, ""]
-    rest = row.guarantee.removeprefix(CLAIM_WORDS[row.claim]).removeprefix(", ")
+    rest = row.guarantee.removeprefix(str(row.statement)).removeprefix(", ")
     return [
         h.tag("span", row.method, data_claim=row.both_guarantees),  # on a narrow screen
         *scores,
         h.join(
-            text_formatting.certificate_status_badge(row.claim),
+            text_formatting.guarantee_badge(row.statement),
             " ",
             h.tag("span", rest, class_="whole"),
         ),
@@ -185,7 +183,7 @@ def _legend(table: ComparisonTable) -> Html:
     if any(row.time_is_lower_bound for row in table.rows):
         terms.append(("≥", f"a lower bound on a protocol's time: {LOWER_BOUND_REASON}"))
     terms += row_legend(table.displayed_rows).items()
-    if any(row.claim in CLAIMED for row in table.rows):
+    if any(row.statement.holds for row in table.rows):
         claim = (
             "a smaller ε is stronger; no guarantee covers an observer who kept a "
             "model from before the request"

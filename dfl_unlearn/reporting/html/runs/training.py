@@ -158,7 +158,7 @@ def _final_score_chart(view: ResultsView, scores: ScoreCurves) -> Chart:
         },
         height=80 + 32 * len(data),
         caption="Dots are means over peers; lines span the worst to the best peer. A "
-        "hollow marker has no guarantee, and a pale one a conditional one."
+        "hollow marker has no guarantee, and a pale one a conditional or limited one."
         + (scores.sampled and f" Training scores are {scores.sampled}."),
     )
 

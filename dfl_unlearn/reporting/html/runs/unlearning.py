@@ -11,7 +11,6 @@ from scipy.spatial import KDTree
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.refutation import TWIN_METRICS, refutation
 from dfl_unlearn.reporting.plots._style import INK
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_segments,
@@ -28,7 +27,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
     PeerPanel,
     unlearning_panels,
 )
-from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _TITLE = "Forgetting at each peer"
 _TWIN = (
@@ -70,9 +69,9 @@ def pictures_section(view: ResultsView) -> Html:
 
 
 def _refutations(view: ResultsView, metric: str) -> Iterator[Html]:
-    tables = view.measured((metric,))
-    for label, claim, table in zip(view.labels, view.certificates, tables, strict=True):
-        if reason := refutation(claim, network_scores(table, TWIN_METRICS)["after"]):
+    view.measured((metric,))  # an outcome remembers a refutation
+    for label, outcome in zip(view.labels, view.outcomes, strict=True):
+        if reason := outcome.refutation:
             yield h.tag("p", h.tag("strong", f"{label}: {reason}"), class_="remark")
 
 

@@ -158,10 +158,10 @@ def _explorer_data(
                 places[place],
                 protocol,
                 request,
-                claim.status,
+                claim.words,
                 format_guarantee(claim),
                 round_for_chart(claim.certificate_epsilon),
-                int(claim.holds),
+                int(claim.statement.holds),
             ]
             for (place, protocol, request), claim in zip(groups, claims, strict=True)
         ],
@@ -169,8 +169,8 @@ def _explorer_data(
         "values": values,
         "markers": {
             protocol: {
-                status: status_marker(status, sweep.styles[protocol], 9)
-                for status in dict.fromkeys(claim.status for claim in claims)
+                claim.words: status_marker(claim.statement, sweep.styles[protocol], 9)
+                for claim in {claim.words: claim for claim in claims}.values()
             }
             for protocol in protocols
         },

@@ -66,10 +66,11 @@ def format_over_seeds(value: SeedStatistics, unit: str = "fraction") -> str:
 def format_guarantee(claim: CombinedGuarantee) -> str:
     """Format a guarantee's status and epsilon, which is never rounded down."""
     words = claim.words
-    if claim.status == "exact":
+    if claim.statement.is_exact:
         return words
     if claim.epsilon is not None:
-        return f"{words} at ε = {round_up(claim.epsilon):g} ({', '.join(claim.scopes)})"
+        stated = claim.statement.with_epsilon(claim.epsilon)
+        return f"{stated} ({', '.join(claim.scopes)})"
     if claim.nominal is not None:
         return f"{words}: ε = {round_up(claim.nominal):g} is nominal, not a guarantee"
     return words

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn._core import html as h
-from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, plotly_lines
 from dfl_unlearn.reporting.html.plotly_traces import (
     FILLS,
@@ -27,7 +26,6 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     layout_with_legend_below,
     round_for_chart,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
@@ -109,9 +107,9 @@ def _panel_variant(sweep: SweepLines, panel: PrivacyPanel) -> dict[str, Any]:
 
 
 def _trace(curve: SweepCurve, style: MethodStyle) -> Trace:
-    status = curve.claims[0]
-    look, colour = status_marker(status, style, 10), method_colour(style)
-    dash = "solid" if status in ("", *CLAIMED) else "dot"
+    claim = curve.claims[0]
+    look, colour = status_marker(claim, style, 10), method_colour(style)
+    dash = "solid" if claim.holds or not claim.status else "dot"
     return {
         "type": "scatter",
         "mode": "lines+markers" if curve.can_connect_points else "markers",
@@ -129,11 +127,11 @@ def _trace(curve: SweepCurve, style: MethodStyle) -> Trace:
 
 
 def _label(curve: SweepCurve) -> str:
-    """Return a legend label, with the status unless it is certified or exact."""
-    label, status = curve.name, curve.claims[0]
-    if status not in ("", "exact", "certified"):
-        is_nominal = curve.is_over_certificates and status not in CLAIMED
-        label += f" ({CLAIM_WORDS[status]}{', nominal ε' * is_nominal})"
+    """Return a legend label, with the guarantee unless it is a full one."""
+    label, claim = curve.name, curve.claims[0]
+    if claim.look not in ("", "exact", "certified"):
+        is_nominal = curve.is_over_certificates and not claim.holds
+        label += f" ({claim}{', nominal ε' * is_nominal})"
     return label + curve.privacy_remark
 
 

@@ -10,7 +10,6 @@ from dfl_unlearn.accounting.ledger.entries import Scope
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_accuracy_or_error
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
     format_seeds,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
@@ -76,8 +75,8 @@ def _describe_marks(table: BenchmarkTable) -> str:
         return ""
     frame = table.to_frame()
     marked = Counter(
-        f"{method} ({CLAIM_WORDS[claim]})"
-        for method, claim, best in frame[["method", "claim", "best"]].to_numpy()
+        f"{method} ({claim})"
+        for method, claim, best in frame[["method", "guarantee", "best"]].to_numpy()
         if claim and column.metric in best.split()
     )
     if not marked:

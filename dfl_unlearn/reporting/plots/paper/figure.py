@@ -23,6 +23,7 @@ from matplotlib.text import Text
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
@@ -82,7 +83,7 @@ class PaperFigure(Figure):
         >>> data = PeerData.load("digits", peers=4)
         >>> figure = plot(simulate("ring", data, "logistic", rounds=2), "consensus")
         >>> list(figure.frame().columns)
-        ['claim', 'series', 'round', 'distance']
+        ['claim', 'series', 'round', 'distance', 'guarantee']
     """
 
     def __init__(self, sheet: FigureSpec) -> None:
@@ -99,6 +100,9 @@ class PaperFigure(Figure):
     def frame(self) -> "pd.DataFrame":
         """Return the plotted data, unrounded, with one row per point.
 
+        Where ``claim`` has a certificate's status, ``guarantee`` has the words of the
+        legend, which also say if the claim is refuted, has ended or is limited.
+
         Raises:
             MissingInputError: If the plot function did not call ``keep_rows``.
         """
@@ -109,7 +113,12 @@ class PaperFigure(Figure):
                 "frame: needs the data of the plot, got none; in the function that "
                 "draws it, call keep_rows(figure, lambda: [{'x': ..., 'y': ...}, ...])"
             )
-        return pd.DataFrame(list(self.rows()))
+        frame = pd.DataFrame(list(self.rows()))
+        claims = list(frame.get("claim", ()))
+        if any(isinstance(one, GuaranteeStatement) for one in claims):
+            frame["claim"] = [one.status for one in claims]
+            frame["guarantee"] = list(map(str, claims))
+        return frame
 
     def save(self, path: str | Path, *, dpi: int = 300) -> Path:
         """Save the figure atomically, at exactly its size, or save its data.

@@ -3,7 +3,7 @@
 These are not registered plots: they draw a ``SweepView``, not a run. Each fills an
 empty figure one or two journal columns wide. Points are means over seeds, error bars
 are one sample standard deviation, and the legend states the number of seeds. Filled
-markers have an unconditional guarantee, pale ones a conditional one, and hollow ones
+markers have a full guarantee, pale ones a conditional or limited one, and hollow ones
 none. Explanations are not drawn; they go into the figure's ``caption``.
 """
 

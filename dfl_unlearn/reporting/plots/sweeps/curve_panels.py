@@ -16,7 +16,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import COLUMN, CURVES, GREY, INK, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import (
@@ -43,7 +43,7 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     mode_column,
     set_up_horizontal_axis,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS, Series
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import (
     AxisScale,
     CurveLayer,
@@ -197,7 +197,8 @@ class _Painter:
         is_joined = (
             self.scale.kind != "names" and curve.can_connect_points and x.size > 1
         )
-        dashes = "-" if {"", *CLAIMED}.issuperset(curve.claims) else NO_GUARANTEE
+        is_solid = all(claim.holds or not claim.status for claim in curve.claims)
+        dashes = "-" if is_solid else NO_GUARANTEE
         style, look = self._look(curve, value, dashes if is_joined else "")
         if is_joined:
             axes.plot(x, mean, zorder=2, **look)
@@ -207,7 +208,7 @@ class _Painter:
         elif spread.any():
             axes.errorbar(x, mean, spread, fmt="none", ecolor=style.colour, lw=0.8)
         for claim in dict.fromkeys(curve.claims):
-            at = np.array(curve.claims) == claim
+            at = np.array([one == claim for one in curve.claims])
             axes.plot(x[at], mean[at], ls="", zorder=3, **method_marker(style, claim))
 
     def _draw_level(self, axes: Axes, curve: SweepCurve, value: str, at: float) -> None:
@@ -249,11 +250,11 @@ class _Painter:
             index = self.overlaid.index(value)
             symbol, own_dashes = _OVERLAID[index]
             dashes = dashes and own_dashes
-            if any(curve.claims):
+            if any(claim.status for claim in curve.claims):
                 style, colour = MethodStyle(style.colour, symbol), GREY
             else:
                 style, colour = MethodStyle(CURVES[index], symbol), CURVES[index]
-            mark = method_marker(replace(style, colour=colour), "")
+            mark = method_marker(replace(style, colour=colour), NO_REQUEST)
             label = escape_without_truncating(value)
             self.value_keys[value] = Line2D(
                 [], [], lw=1.2, ls=dashes, label=label, **mark
@@ -265,7 +266,7 @@ class _Painter:
                 self._add_key(
                     label, Line2D([], [], **look | method_marker(style, claim))
                 )
-            elif label != curve.name or claim:
+            elif label != curve.name or claim.status:
                 self._add_key(label, Patch(**method_bar(style.colour, claim)))
         return style, look
 
@@ -274,14 +275,14 @@ class _Painter:
         if label:
             self.keys.setdefault(label, key)
 
-    def _label(self, curve: SweepCurve, claim: str) -> str:
+    def _label(self, curve: SweepCurve, claim: GuaranteeStatement) -> str:
         """Return a curve's name, with what keeps it from being misread."""
         label, metric = curve.name, curve.lines[0].metric
-        own = [line for line in curve.lines if line.claim.status == claim]
+        own = [line for line in curve.lines if line.claim.statement == claim]
         is_nominal = curve.is_over_certificates and any(x.claim.nominal for x in own)
-        if claim:
+        if claim.status:
             caveat = ", nominal ε" * (self.scale.is_epsilon and is_nominal)
-            label += f" ({CLAIM_WORDS[claim]}{caveat})"
+            label += f" ({claim}{caveat})"
         label += curve.privacy_remark * self.scale.is_epsilon
         return label + self.sweep.bound_remark(metric, (x.group for x in curve.lines))
 
@@ -292,7 +293,9 @@ def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
     for curve in layer.curves:
         points = zip(curve.lines, curve.values, curve.claims, strict=True)
         for k, (line, value, claim) in enumerate(points):
-            guaranteed = line.claim.epsilon if claim else line.claim.training_epsilon
+            guaranteed = (
+                line.claim.epsilon if claim.status else line.claim.training_epsilon
+            )
             yield {
                 "panel": panel,
                 "series": curve.name,
@@ -304,10 +307,10 @@ def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
                 "seeds": value.count,
                 "claim": claim,
                 "epsilon": guaranteed if curve.world == "after" else None,
-                "nominal_epsilon": line.claim.nominal if claim else None,
+                "nominal_epsilon": line.claim.nominal if claim.status else None,
                 **mode_column(line.influence_mode),
             }
-    same = {"panel": panel, "metric": layer.first.metric, "claim": ""}
+    same = {"panel": panel, "metric": layer.first.metric, "claim": NO_REQUEST}
     for series in (*layer.retrained, *layer.before):
         for x, mean in zip(series.x.tolist(), series.y.tolist(), strict=True):
             at = {scale.axis: scale.value_at(x)}

@@ -8,6 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import COLUMN, INFLUENCE, INK, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -36,7 +37,6 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     tick_labels,
 )
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
@@ -208,7 +208,7 @@ def _has_rows_of_protocols(shown: HeatGrids) -> bool:
 
 
 def _with_claims(name: str, claims: Any) -> str:
-    words = " or ".join(CLAIM_WORDS[c] for c in CLAIM_WORDS if c in claims)
+    words = " or ".join(map(str, strongest_first(claims.flat)))
     return f"{name} ({words})" if words else name
 
 

@@ -6,15 +6,16 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import add_caption
 from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
+from dfl_unlearn.reporting.results.figure_data.epsilon_settings import overlay_setting
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import sweep_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     MOST_PANELS,
     epsilon_scale,
-    overlay_axis,
     panels_with_epsilon,
     utility_vs_epsilon_panels,
+    varied_along,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -31,18 +32,20 @@ def privacy_utility(
 
     Epsilon is the largest over the seeds' certificates, or that of private training if
     the sweep varies it. Heuristic results are drawn hollow at their nominal epsilon; a
-    protocol without an epsilon is a dotted horizontal line. An axis that changes the
-    results at a fixed epsilon gets one panel per value, each with its own original and
-    retrained accuracy. ``overlay`` and ``bands`` are as for ``axis_lines``. The caption
-    says why a line is flat.
+    protocol without an epsilon is a dotted horizontal line. Any other setting that
+    changes the results gets one panel per value, each with its own original and
+    retrained accuracy, and no line joins points that differ in one. If no setting
+    states epsilon or the noise, curves follow the first that changes epsilon, such as
+    the rounds. ``overlay`` and ``bands`` are as for ``axis_lines``. The caption says
+    why a line is flat.
 
     Raises:
         InvalidArgumentError: If ``overlay`` is no axis, or has more than six values.
         MissingInputError: If no setting of the sweep has two values of epsilon.
     """
     sweep = SweepLines(view, where)
-    apart = [] if overlay is None else [overlay_axis(sweep, overlay)]
-    measured = utility_vs_epsilon_panels(sweep, apart)
+    overlay = None if overlay is None else overlay_setting(sweep, overlay)
+    measured = utility_vs_epsilon_panels(sweep, overlay)
     if not measured:
         raise MissingInputError(
             f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value "
@@ -55,7 +58,6 @@ def privacy_utility(
             f"{max(len(p.epsilons) for p in measured)}; sweep over the epsilon of a "
             "protocol or of private training"
         )
-    overlay = sweep.axes[apart[0]] if apart else None
     if overlay and overlay not in panels[0].setting:
         raise InvalidArgumentError(
             f"where: must leave at most {MOST_PANELS} settings for an overlay, got "
@@ -73,4 +75,5 @@ def privacy_utility(
         most_panels=MOST_PANELS,
     )
     score = panels[0].first.metric.replace("-", " ").capitalize()
-    add_caption(figure, f"{score} against the {scale.name}.", *sweep_notes(sweep))
+    shown = f"{score} against the {scale.name}."
+    add_caption(figure, shown, *varied_along(sweep, panels), *sweep_notes(sweep))

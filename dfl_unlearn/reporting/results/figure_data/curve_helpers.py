@@ -1,27 +1,18 @@
 """Building blocks of figure data: curves, ranges over peers, and status labels."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.guarantee_statement import NO_CLAIM, GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
-
-CLAIM_WORDS: Mapping[str, str] = {
-    "exact": "exact",
-    "certified": "certified",
-    "certified_conditional": "certified, conditional",
-    "heuristic": "heuristic",
-    "pending": "pending",
-    "none": "no certificate",
-}
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,10 +26,10 @@ class Series:
 
 @dataclass(frozen=True)
 class PeerRange:
-    """Mean, minimum and maximum over peers; ``claim`` is "" for a reference model."""
+    """Mean, minimum and maximum over peers, and the models' guarantee."""
 
     name: str
-    claim: str
+    claim: GuaranteeStatement
     mean: float
     low: float
     high: float
@@ -53,7 +44,9 @@ def series_rows(
             yield {**same, "series": curve.name, x: at, y: value}
 
 
-def value_range_over_peers(name: str, claim: str, values: Floats) -> PeerRange:
+def value_range_over_peers(
+    name: str, claim: GuaranteeStatement, values: Floats
+) -> PeerRange:
     """Return the range of values of shape ``(N,)``; NaN if there are none."""
     if not values.size:
         return PeerRange(name, claim, np.nan, np.nan, np.nan)
@@ -82,14 +75,9 @@ def check_metrics(metrics: Sequence[str], known: list[str]) -> None:
         )
 
 
-def certificate_status(certificate: Certificate | None) -> str:
-    """Return a certificate's status, or ``none`` without a certificate."""
-    return "none" if certificate is None else certificate.status
-
-
-def label_with_guarantee(method: str, status: str) -> str:
-    """Return a legend label, with the certificate's status if there is one."""
-    return method if status in ("", "none") else f"{method} ({CLAIM_WORDS[status]})"
+def label_with_guarantee(method: str, claim: GuaranteeStatement) -> str:
+    """Return a legend label, with the guarantee if the method has a certificate."""
+    return method if claim.status in ("", NO_CLAIM) else f"{method} ({claim})"
 
 
 def format_seeds(counts: Iterable[int], unit: str = "seed") -> str:

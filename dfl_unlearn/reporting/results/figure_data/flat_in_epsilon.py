@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     UTILITY,
@@ -20,13 +21,6 @@ from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 _FLAT = 0.01  # the range of an accuracy, or of another score relative to its size
 _RUINED = 0.3  # of the original and the retrained accuracy
 _RELEARNING = ("rr-du", "noisy-fine-tune")
-
-
-def varies_epsilon(axis: str) -> bool:
-    """Return whether an axis sets an epsilon."""
-    return any(
-        field.strip().endswith((".epsilon", "-epsilon")) for field in axis.split(",")
-    )
 
 
 def sweep_notes(sweep: SweepLines) -> list[str]:
@@ -85,7 +79,9 @@ def _reason(points: Sequence[SummaryLine]) -> str:
         if points[0].claim.retained_epsilon == math.inf:
             return "it reads samples without noise, which ends their privacy"
         return "private training scores alike in this range; try a wider one"
-    if all(point.claim.status == "exact" for point in points):
+    if all(
+        point.claim.statement.is_exact and point.claim.epsilon == 0 for point in points
+    ):
         return "it is exact, so it has no ε"
     if epsilons == {None}:
         return "its results have no ε"

@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dfl_unlearn.accounting.guarantee_statement import NO_CLAIM, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS, Column
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS, Series
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
 from dfl_unlearn.reporting.results.figure_data.sweep_comparison import selected_blocks
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
@@ -18,6 +19,8 @@ from dfl_unlearn.reporting.results.ties import NOISE_FLOOR
 
 CHEAPEST = 1e-3
 """Results that cost less are drawn here, since the axis is logarithmic."""
+_EXACT = GuaranteeStatement.of_status("exact")
+_UNCERTIFIED = GuaranteeStatement(status=NO_CLAIM)
 
 
 class CostPoint(NamedTuple):
@@ -25,7 +28,7 @@ class CostPoint(NamedTuple):
 
     cost: float
     value: float
-    claim: str
+    claim: GuaranteeStatement
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +42,7 @@ class CostPanel:
         untouched: The metric without unlearning; NaN if it has none.
         retrained: That of ``retrain``.
         budgets: Whether each result stands for all budgets up to the next one.
+        retraining: The guarantee of ``retrain``.
     """
 
     title: str
@@ -47,6 +51,7 @@ class CostPanel:
     untouched: float
     retrained: float
     budgets: bool = False
+    retraining: GuaranteeStatement = _EXACT
 
     @property
     def largest(self) -> float:
@@ -54,15 +59,15 @@ class CostPanel:
         values = [point.value for line in self.lines.values() for point in line]
         return max(filter(math.isfinite, (0.01, self.untouched, *values)))
 
-    def points(self) -> Iterator[tuple[str, str, Series]]:
-        """Yield the name, status and labelled markers of each protocol and retrain."""
-        retrain = [CostPoint(1.0, self.retrained, "exact")]
+    def points(self) -> Iterator[tuple[str, GuaranteeStatement, Series]]:
+        """Yield the name, guarantee and labelled markers of each method and retrain."""
+        retrain = [CostPoint(1.0, self.retrained, self.retraining)]
         for name, line in {**self.lines, "retrain": retrain}.items():
             for claim in dict.fromkeys(point.claim for point in line):
                 costs, values = np.array([p[:2] for p in line if p.claim == claim]).T
-                status = claim or "none"
-                label = f"{name} ({CLAIM_WORDS[status]})"
-                yield name, status, Series(label, np.maximum(costs, CHEAPEST), values)
+                shown = claim if claim.status else _UNCERTIFIED
+                label = f"{name} ({shown})"
+                yield name, shown, Series(label, np.maximum(costs, CHEAPEST), values)
 
 
 def best_at_each_cost(
@@ -88,7 +93,8 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
     whole = {block.title: block for block in table.blocks}
     for block in selected_blocks(table, where):
         rows = (row for row in whole[block.title].rows if row.method != NOISE_FLOOR)
-        scores = {method_of(row.method): row.scores for row in rows}
+        by_method = {method_of(row.method): row for row in rows}
+        scores = {name: row.scores for name, row in by_method.items()}
         retrain = scores.get("retrain", {})
         if "gap" not in retrain:
             raise MissingInputError(
@@ -100,7 +106,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
             name = method_of(row.method)
             if row.world == "after" and "gap" in row.scores and name != "retrain":
                 cost = row.scores[gradients] / max(1, retrain[gradients])
-                point = CostPoint(cost, row.scores["gap"], row.claim)
+                point = CostPoint(cost, row.scores["gap"], row.statement)
                 lines.setdefault(name, []).append(point)
         panels.append(
             CostPanel(
@@ -109,6 +115,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
                 lines={name: sorted(points) for name, points in lines.items()},
                 untouched=scores.get("before", {}).get("gap", math.nan),
                 retrained=retrain["gap"],
+                retraining=by_method["retrain"].statement,
             )
         )
     return panels

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, count, cycle
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
 
 RETRAINED = "#22272e"
@@ -139,11 +140,10 @@ def _styles_of_methods(methods: Sequence[str]) -> dict[str, MethodStyle]:
     return styles
 
 
-def fill_opacity(status: str) -> float:
-    """Return the opacity of a marker's or a bar's fill for a certificate's status."""
-    return {"": 1.0, "exact": 1.0, "certified": 1.0, "certified_conditional": 0.4}.get(
-        status, 0.0
-    )
+def fill_opacity(claim: GuaranteeStatement) -> float:
+    """Return the opacity of a marker's or a bar's fill for a guarantee."""
+    opacities = {"": 1.0, "exact": 1.0, "certified": 1.0, "certified_conditional": 0.4}
+    return opacities.get(claim.look, 0.0)
 
 
 def _spare_index(name: str) -> int:

@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.results.benchmark_table import CURVES, BenchmarkTable, Block
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     Integers,
-    certificate_status,
     check_metrics,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
@@ -40,7 +40,7 @@ class RecoveryLine:
     """
 
     method: str
-    claim: str
+    claim: GuaranteeStatement
     style: MethodStyle
     rounds: Integers
     mean: Floats
@@ -65,13 +65,14 @@ class RecoveryPanel:
 def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
     """Return the panels of a run's outcomes; each request is a setting."""
     found: dict[tuple[str, str], list[RecoveryLine]] = {}
+    claims = view.guarantees
     for k, outcome in enumerate(view.outcomes):
         if (curve := outcome.recovery) is None:
             continue
         for metric, values in curve.by_metric().items():
             line = _line_over_seeds(
                 view.methods[k],
-                certificate_status(outcome.certificate),
+                claims[k],
                 view.styles[view.labels[k]],
                 [[(curve.rounds, values)]],
             )
@@ -89,7 +90,7 @@ def recovery_of_sweep(
     panels, styles = [], table_styles(table)
     for block, metric in product(selected_blocks(table, where), METRICS):
         lines = tuple(
-            _line_over_seeds(row.method, row.claim, styles[row.method], seeds)
+            _line_over_seeds(row.method, row.statement, styles[row.method], seeds)
             for row in block.rows
             if (seeds := _curves_by_seed(block, row.method, metric))
         )
@@ -148,7 +149,10 @@ def recovery_rows(panels: Iterable[RecoveryPanel]) -> Iterator[Mapping[str, Any]
 
 
 def _line_over_seeds(
-    method: str, claim: str, style: MethodStyle, seeds: Sequence[Sequence[_Curve]]
+    method: str,
+    claim: GuaranteeStatement,
+    style: MethodStyle,
+    seeds: Sequence[Sequence[_Curve]],
 ) -> RecoveryLine:
     """Average curves; one that ends early keeps its last value, as its models do."""
     rounds = np.unique(np.concatenate([at for seed in seeds for at, _ in seed]))

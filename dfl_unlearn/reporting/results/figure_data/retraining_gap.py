@@ -6,7 +6,6 @@ import numpy as np
 
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
-    certificate_status,
     metric_per_peer,
     value_range_over_peers,
 )
@@ -49,13 +48,13 @@ def retraining_gaps(view: ResultsView, rows: str) -> RetrainingGaps:
     references = [scale * metric_per_peer(t, metric, "reference") for t in tables]
     compared = any(reference.size for reference in references)
     gaps, scores = [], []
+    claims = view.guarantees
     for k, reference in enumerate(references):
         values = scale * metric_per_peer(tables[k], metric, "after")
         scores.append(float(values.mean()) if values.size else np.nan)
         if compared:
             values = values - reference if values.size == reference.size else values[:0]
-        claim = certificate_status(view.certificates[k])
-        gaps.append(value_range_over_peers(view.labels[k], claim, values))
+        gaps.append(value_range_over_peers(view.labels[k], claims[k], values))
     return RetrainingGaps(
         metric=metric,
         percent=percent,

@@ -50,6 +50,13 @@ def axis_value_text(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
+def varies_epsilon(axis: str) -> bool:
+    """Return whether an axis sets an epsilon."""
+    return any(
+        field.strip().endswith((".epsilon", "-epsilon")) for field in axis.split(",")
+    )
+
+
 def chooses_protocol(axis: str) -> bool:
     """Return whether an axis's values are protocols, not settings."""
     return re.fullmatch(r"unlearning(\.\d+(\.use)?)?", axis) is not None

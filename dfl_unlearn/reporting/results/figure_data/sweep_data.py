@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING
@@ -36,9 +37,6 @@ from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
 from dfl_unlearn.reporting.results.study_names import StudyNames
 from dfl_unlearn.reporting.results.sweep_dimensions import (
     Dimension,
-)
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
-    NO_CLAIM,
 )
 from dfl_unlearn.reporting.results.sweep_view import (
     Attempt,
@@ -162,10 +160,10 @@ class SweepCurve:
         return [line.worlds[self.world] for line in self.lines]
 
     @property
-    def claims(self) -> list[str]:
-        """One status per line; "" for the original and the retrained model."""
+    def claims(self) -> list[GuaranteeStatement]:
+        """One guarantee per line; none for the original and the retrained model."""
         after = self.world == "after"
-        return [line.claim.status if after else "" for line in self.lines]
+        return [line.claim.statement if after else NO_REQUEST for line in self.lines]
 
     @property
     def is_over_certificates(self) -> bool:
@@ -390,7 +388,7 @@ class SweepLines:
         if group[1:] == (TRAINING, ""):
             spent = self._spent_in_training.get(group[0])
             return CombinedGuarantee(training_epsilon=_finite_or_none(spent))
-        return self.claims.get(group, CombinedGuarantee(status=NO_CLAIM))
+        return self.claims.get(group, CombinedGuarantee.of(()))
 
     @cached_property
     def _spent_in_training(self) -> dict[Place, float]:
@@ -413,6 +411,15 @@ class SweepLines:
         frame = self.view.networks
         families = zip(frame["family"], frame["peers"].tolist(), strict=True)
         return dict(zip(self._points_of_rows(frame), families, strict=True))
+
+
+def other_axes(sweep: SweepLines) -> list[str]:
+    """Return all that can tell lines apart; an axis comes after its dimensions."""
+    names = ["sweep", "request"]
+    for axis in sweep.view.axes:
+        names += [name for name, d in sweep.dimensions.items() if d.axis == axis]
+        names.append(axis)
+    return names
 
 
 def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:

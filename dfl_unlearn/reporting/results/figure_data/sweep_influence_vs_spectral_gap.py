@@ -11,10 +11,10 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
     SweepLines,
     format_axis_values,
+    other_axes,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     distinguishing_axes,
-    other_axes,
 )
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 

@@ -9,17 +9,19 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import varies_epsilon
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
     SweepCurve,
     SweepLines,
     format_axis_values,
+    other_axes,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import axis_or_dimension
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS
@@ -32,7 +34,7 @@ _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
 class HeatGrids:
     """A metric over two axes: a named grid of means ``(up, across)``, or NaN.
 
-    ``claims`` has the statuses of each grid's cells; "" where none applies.
+    ``claims`` has the ``GuaranteeStatement`` of each grid's cells.
     """
 
     across: AxisScale
@@ -133,12 +135,13 @@ def heat_map_grids_by_protocol(
             )
         name += sweep.bound_remark(metric, (line.group for line in part))
         grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
-        claims[name] = np.full(grid.shape, "", dtype=object)
+        claims[name] = np.full(grid.shape, NO_REQUEST, dtype=object)
         for (x, y), (line,) in _group_by(part, axes).items():
             if value := line.worlds.get(world):
                 cell = up.values.index(y), across.values.index(x)
                 grid[cell] = value.mean
-                claims[name][cell] = line.claim.status if world == "after" else ""
+                if world == "after":
+                    claims[name][cell] = line.claim.statement
     return HeatGrids(across, up, lines[0].unit, grids, claims)
 
 
@@ -150,15 +153,6 @@ def _rest_of_axis(sweep: SweepLines, axis: str, other: str) -> str:
     """Return e.g. the family in place of ``topology``, if its size is drawn too."""
     is_part = other in sweep.dimensions and sweep.dimensions[other].axis == axis
     return f"{axis}.use" if is_part and f"{axis}.use" in sweep.dimensions else axis
-
-
-def other_axes(sweep: SweepLines) -> list[str]:
-    """Return all that can tell lines apart; an axis comes after its dimensions."""
-    names = ["sweep", "request"]
-    for axis in sweep.view.axes:
-        names += [name for name, d in sweep.dimensions.items() if d.axis == axis]
-        names.append(axis)
-    return names
 
 
 def _varied_along(sweep: SweepLines, lines: list[SummaryLine], axis: str) -> list[str]:

@@ -1,36 +1,34 @@
 """Figure data for a sweep's privacy-utility curves, one panel per setting.
 
-Only epsilon may vary along a curve. An axis that changes a protocol's result at a fixed
-epsilon therefore gets one panel per value. An axis that only changes epsilon, or does
-not affect a protocol, does not.
+Only the setting that chooses epsilon varies along a curve. Any other setting that
+changes a protocol's results gets one panel per value.
 """
 
-import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     horizontal_line,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
-    protocols_at_plan_index,
+from dfl_unlearn.reporting.results.figure_data.epsilon_settings import (
+    EpsilonSettings,
+    settings_besides_epsilon,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
     SweepCurve,
     SweepLines,
+    other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import full_axis_name
+from dfl_unlearn.reporting.results.table_notes import join_names
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""
@@ -39,9 +37,9 @@ MOST_PANELS = 60
 class PrivacyPanel(CurveLayer):
     """The comparable privacy-utility curves of one setting.
 
-    There is one curve per protocol, request and status, sorted by epsilon, so no line
-    joins points with and without a guarantee. Results without an epsilon are separate
-    curves.
+    There is one curve per protocol, request and guarantee, sorted by epsilon, so no
+    line joins points with and without a guarantee. Results without an epsilon are
+    separate curves.
     """
 
     @property
@@ -123,125 +121,103 @@ def epsilon_scale(panels: Sequence[PrivacyPanel]) -> AxisScale:
 
 
 def utility_vs_epsilon_panels(
-    sweep: SweepLines, apart: Iterable[int] = ()
+    sweep: SweepLines, overlay: str | None = None
 ) -> tuple[PrivacyPanel, ...]:
     """Return test accuracy, or the error of a regression, against epsilon.
 
-    The values of the axes ``apart`` get their own panels even if their results agree.
+    The values of the setting ``overlay`` get their own panels even if they agree.
     """
-    series = grouped((line.group[1:], line) for line in sweep.utility if line.after)
+    measured = (sweep.expanded(line) for line in sweep.utility if line.after)
+    series = grouped((line.group[1:], line) for line in measured)
     if not series:
         return ()
     # Only curves define panels; results without an epsilon join their setting's.
-    splits = {
-        key: _axes_affecting_accuracy(sweep, key[0], lines) | {*apart}
+    varied = {
+        key: EpsilonSettings.of(sweep, lines, overlay)
         for key, lines in series.items()
         if any(line.claim.plottable_epsilon is not None for line in lines)
     }
-    chosen = sorted(set(itertools.chain(*splits.values())))
-    defining = [key for key in series if set(chosen) == splits.get(key)] or series
+    apart = {name for one in varied.values() for name in one.apart}
+    chosen = [name for name in other_axes(sweep) if name in apart]
+    defining = [key for key, one in varied.items() if apart == {*one.apart}] or varied
     settings = dict.fromkeys(
-        x.values_on(chosen) for key in defining for x in series[key]
+        tuple(line.setting[name] for name in chosen)
+        for key in defining
+        for line in series[key]
+        if line.claim.plottable_epsilon is not None
     )
-    if len(settings) > MOST_PANELS:
+    if len(settings) > MOST_PANELS or not settings:
         chosen, settings = [], {(): None}
-    panels, axes = [], [sweep.axes[k] for k in chosen]
-    several = len({request for _, request in series}) > 1
+    panels = []
+    several = len({request for _, request in series}) > 1 and overlay != "request"
     for setting in settings:
         curves = []
-        for (protocol, request), lines in series.items():
-            name = f"{protocol} {request}" if several else protocol
-            curves += _distinct_protocol_curves(
-                name, _lines_for_setting(lines, chosen, setting, settings)
-            )
+        for key, lines in series.items():
+            name = " ".join(key) if several else key[0]
+            own = _lines_for_setting(lines, chosen, setting, settings)
+            fixed = varied[key].fixed if key in varied else ()
+            curves += _distinct_protocol_curves(name, own, fixed)
         if curves:
-            values = dict(zip(axes, setting, strict=True))
+            values = dict(zip(chosen, setting, strict=True))
             panels.append(PrivacyPanel(values, tuple(curves)))
     return tuple(panels)
 
 
-def overlay_axis(sweep: SweepLines, name: str) -> int:
-    """Return the index of the axis that a user names for an overlay."""
-    validate.of_type(str, why="e.g. 'topology'", overlay=name)
-    axis = full_axis_name(name, sweep.axes)
-    if axis not in sweep.axes:
-        raise InvalidArgumentError(
-            f"overlay: must name an axis, got {validate.safe_repr(name)}; this sweep "
-            f"has {', '.join(sweep.axes) or 'none'}"
-        )
-    return sweep.axes.index(axis)
-
-
-def _axes_affecting_accuracy(
-    sweep: SweepLines, protocol: str, lines: Sequence[SummaryLine]
-) -> set[int]:
-    """Return the axes that change a protocol's accuracy at a fixed epsilon."""
-    found = set()
-    for axis, name in enumerate(sweep.axes):
-        if _varies_only_other_protocols(sweep, name, protocol):
-            continue
-        results: dict[tuple[Any, ...], set[Any]] = {}
-        for line in lines:
-            place = line.group[0]
-            others = place[:axis] + place[axis + 1 :]
-            key = (others, line.claim.plottable_epsilon)
-            value = line.worlds["after"]
-            results.setdefault(key, set()).add((value.mean, value.spread))
-        if any(len(values) > 1 for values in results.values()):
-            found.add(axis)
-    return found
-
-
-def _varies_only_other_protocols(sweep: SweepLines, axis: str, protocol: str) -> bool:
-    """Return whether an axis varies only the settings of other protocols."""
-    fields = [field.strip().split(".") for field in axis.split(",")]
-    names: set[str] = set()
-    for keys in fields:
-        if len(keys) < 3 or keys[0] != "unlearning" or not keys[1].isdecimal():
-            return False
-        names.update(protocols_at_plan_index(int(keys[1]), sweep.view.plans))
-    return bool(names) and not any(
-        protocol == name or protocol.startswith((f"{name} ", f"{name}."))
-        for name in names
-    )
+def varied_along(sweep: SweepLines, panels: Sequence[PrivacyPanel]) -> list[str]:
+    """Return a sentence on what differs between a protocol's points besides epsilon."""
+    differing: dict[str, None] = {}
+    for panel in panels:
+        for lines in panel.lines_by_protocol.values():
+            placed = [x for x in lines if x.claim.plottable_epsilon is not None]
+            differing |= dict.fromkeys(settings_besides_epsilon(sweep, placed))
+    if not differing:
+        return []
+    names = join_names(list(map(sweep.axis_name, differing)))
+    return [f"The points of a panel also differ in the {names}."]
 
 
 def _lines_for_setting(
     lines: Sequence[SummaryLine],
-    chosen: Sequence[int],
+    chosen: Sequence[str],
     setting: Sequence[Any],
     settings: Iterable[Sequence[Any]],
 ) -> list[SummaryLine]:
     """Return the lines of a protocol that belong to a setting.
 
-    A protocol run at a single value that no setting has appears in every panel.
+    A result appears in every panel along a name of which no panel has its value, as a
+    training without privacy does along the clipping bound.
     """
-    known = [{other[k] for other in settings} for k in range(len(chosen))]
     mine = list(lines)
-    for k, axis in enumerate(chosen):
-        values = {line.group[0][axis] for line in lines}
-        if values & known[k]:
-            mine = [line for line in mine if line.group[0][axis] == setting[k]]
+    for k, name in enumerate(chosen):
+        known = {other[k] for other in settings} - {setting[k]}
+        mine = [line for line in mine if line.setting[name] not in known]
     return mine
 
 
 def _distinct_protocol_curves(
-    name: str, lines: Sequence[SummaryLine]
+    name: str, lines: Sequence[SummaryLine], fixed: Sequence[str]
 ) -> list[SweepCurve]:
-    """Return a protocol's curves, without duplicate results."""
-    parts: dict[object, dict[object, SummaryLine]] = {}
+    """Return a protocol's curves, without duplicate results.
+
+    All points of a curve have one guarantee, and one value of each setting ``fixed``.
+    """
+    distinct: dict[object, SummaryLine] = {}
     for line in sorted(lines, key=_epsilon):
-        part = parts.setdefault(
-            (line.claim.status, line.claim.plottable_epsilon is None), {}
-        )
-        part.setdefault((line.claim.plottable_epsilon, line.worlds["after"].mean), line)
+        result = line.claim.statement, _epsilon(line), line.worlds["after"].mean
+        distinct.setdefault(result, line)
+
+    def curve_of(line: SummaryLine) -> object:
+        if line.claim.plottable_epsilon is None:
+            return line.claim.statement
+        return line.claim.statement, *(line.setting[one] for one in fixed)
+
     return [
         SweepCurve(
             name,
             tuple(filter(None, (p.claim.plottable_epsilon for p in points))),
-            points,
+            tuple(points),
         )
-        for points in (tuple(part.values()) for part in parts.values())
+        for points in grouped((curve_of(x), x) for x in distinct.values()).values()
     ]
 
 

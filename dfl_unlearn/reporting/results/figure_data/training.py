@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
@@ -20,7 +21,6 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
     Series,
-    certificate_status,
     metric_per_peer,
     suits_log_axis,
     value_range_over_peers,
@@ -47,13 +47,13 @@ class ConsensusCurve:
 
     Attributes:
         training: The distance by round.
-        after: Certificate status and point of each outcome.
+        after: Guarantee and point of each outcome.
         distances: Each outcome's distance, even if the axis cannot show it.
         log_range: Axis limits if the axis is logarithmic, else None.
     """
 
     training: Series
-    after: tuple[tuple[str, Series], ...]
+    after: tuple[tuple[GuaranteeStatement, Series], ...]
     distances: tuple[float, ...]
     log_range: tuple[float, float] | None
 
@@ -104,10 +104,10 @@ def consensus_distance_curve(view: ResultsView) -> ConsensusCurve:
         log_range = (positive.min() / 1.6, positive.max() * 1.6)
         values[values == 0] = np.nan
     after = []
-    for k, label in enumerate(view.labels):
+    for k, (label, claim) in enumerate(zip(view.labels, view.guarantees, strict=True)):
         name = f"{label}: 0" if distances[k] == 0 else label
         point = Series(name, history.rounds[-1:], values[[k]])
-        after.append((certificate_status(view.certificates[k]), point))
+        after.append((claim, point))
     return ConsensusCurve(
         training=Series("training", history.rounds, values[len(distances) :]),
         after=tuple(after),
@@ -244,20 +244,20 @@ def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
     """Return the scores before, after each protocol, and retrained per request."""
     metric = f"test-{view.run.score}"
     sign = -1.0 if view.run.score in ("mse", "loss") else 1.0
-    before = value_range_over_peers("before", "", history.accuracy[-1])
+    before = value_range_over_peers("before", NO_REQUEST, history.accuracy[-1])
     ranges = [before] if view.run.history_is_current else []
     retrained: dict[str, PeerRange] = {}
     tables = view.measured((metric,))
+    claims = view.guarantees
     for k, outcome in enumerate(view.outcomes):
         if tables[k].filter(metric=metric, world="after").rows:
             values = sign * metric_per_peer(tables[k], metric, "after")
-            claim = certificate_status(outcome.certificate)
-            ranges.append(value_range_over_peers(view.labels[k], claim, values))
+            ranges.append(value_range_over_peers(view.labels[k], claims[k], values))
         if outcome.reference is not None and outcome.reference.history:
             name = f"retrained {view.asked[k]}".rstrip()
             last = outcome.reference.history.final.accuracy[-1]
             last = np.delete(last, list(outcome.departed))
-            retrained.setdefault(name, value_range_over_peers(name, "", last))
+            retrained.setdefault(name, value_range_over_peers(name, NO_REQUEST, last))
     if all(outcome.protocol_name != "retrain" for outcome in view.outcomes):
         ranges += retrained.values()
     return tuple(ranges)

@@ -1,0 +1,42 @@
+"""The requests that protocols with a claim refuse in each setting, and no others."""
+
+LOCAL = {"at-peer.r2d", "at-peer.retrain", "at-peer.sisa"}
+REWIND = {"at-peer.r2d, whole network"}
+NEED_NOISE = {"dp-gossip", "langevin"}
+NEED_CONVEXITY = {*REWIND, "certified-removal"}
+NEED_RELIABILITY = {*NEED_CONVEXITY, "noisy-fine-tune", "one-shot-newton"}
+NEWTON = {"newton-fisher", "one-shot-newton"}
+NOT_PRIVATE = {*REWIND, "fast-retrain", "short-retrain", "rr-du"}
+
+_OF_ALL_KINDS = {
+    "one peer": {*NEWTON, "rr-du"},
+    "neural network": NEED_CONVEXITY,
+    "dropout": NEED_CONVEXITY,
+    "class weights": {*NEED_CONVEXITY, "one-shot-newton"},
+    "batch normalization": {*NEED_CONVEXITY, *NEWTON, "at-peer.r2d"},
+    "lost messages": NEED_RELIABILITY,
+    "four faults": NEED_RELIABILITY,
+    "table, four faults": NEED_RELIABILITY,
+    "departed owner": {*NEED_RELIABILITY, *LOCAL, "fine-tune", "rr-du"},
+    "table, unreached peer": {*NEED_RELIABILITY, *LOCAL, "fine-tune"},
+    "private, clipped hard": NOT_PRIVATE,
+    "private, contracting": NOT_PRIVATE,
+    "random filters": {"rr-du"},  # its residual exceeds the cap
+    "table, default rate": {*NEED_RELIABILITY, "rr-du"},
+    "image generator": {*NEED_RELIABILITY, *LOCAL, *NEWTON, "rr-du"},
+}
+_IMPOSSIBLE = {("one peer", "peer"), ("table, default rate", "class")}
+
+
+def is_refused(setting, request):
+    """Return whether a request of ``sequences.events`` must raise an error."""
+    name, kind = request.family, request.kind
+    if request.options == "reentry=rewind_network":
+        name += ", whole network"
+    if (setting, kind) in _IMPOSSIBLE or name in _OF_ALL_KINDS.get(setting, ()):
+        return True
+    if name in NEED_NOISE:
+        return kind == "peer" or setting != "private, contracting"
+    if name in LOCAL:
+        return kind == "peer"  # the owner would have nothing left to train on
+    return (setting, name, kind) == ("table, unreached peer", "rr-du", "class")
