@@ -169,7 +169,9 @@ def test_choices_are_stored_and_shown_and_spare_stated_options(tmp_path):
     (loaded,) = load_outcomes(run)
     assert loaded.chosen == outcome.chosen
     assert "gossip_rounds=0" in str(loaded)
-    assert dfl.unlearn(trained(model="mlp"), REQUEST, protocol).chosen == {}
+    assert dfl.unlearn(trained(model="mlp"), REQUEST, protocol).chosen == {
+        "gossip_rounds": 1
+    }
 
 
 @pytest.mark.long

@@ -105,3 +105,14 @@ class RecordPlan:
                     "or use every='auto'"
                 )
         return tuple(range(every, rounds, every))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListedCheckpoints(RecordPlan):
+    """A plan with given checkpoints; those of an extended run are unevenly spaced."""
+
+    rounds: tuple[int, ...] = ()
+
+    def checkpoint_rounds(self, rounds: int, state_bytes: int) -> tuple[int, ...]:
+        """Return the listed rounds."""
+        return self.rounds

@@ -5,12 +5,12 @@ They therefore stay in memory, and write to no ledger but a copy that is discard
 """
 
 import warnings
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.record.plan import ListedCheckpoints, RecordPlan
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
@@ -24,21 +24,10 @@ from dfl_unlearn.unlearning.requests.repeatable_request import RepeatableRequest
 _NO_RECORD = RecordPlan(parts=frozenset())
 
 
-@dataclass(frozen=True, kw_only=True)
-class _ListedCheckpoints(RecordPlan):
-    """A plan with given checkpoints; those of an extended run are unevenly spaced."""
-
-    rounds: tuple[int, ...] = ()
-
-    def checkpoint_rounds(self, rounds: int, state_bytes: int) -> tuple[int, ...]:
-        """Return the listed rounds."""
-        return self.rounds
-
-
 def repeat_training(run: TrainedRun, data: PeerData, label: str) -> TrainedRun:
     """Train on other samples in the same positions; record what the run recorded."""
     rounds = () if run.record is None else tuple(run.record.checkpoints)
-    record = _ListedCheckpoints(parts=run.config.record.parts, rounds=rounds)
+    record = ListedCheckpoints(parts=run.config.record.parts, rounds=rounds)
     return _train(run, data, replace(run.config, record=record), label)
 
 

@@ -147,8 +147,11 @@ class NoisyFineTune(SupportAttributes):
                 )
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release."""
-        return chosen_earlier_steps(self.earlier_steps, (GROWING_ROUNDS,), run)
+        """Return the default rounds, and the steps of an earlier release."""
+        options = chosen_earlier_steps(self.earlier_steps, (GROWING_ROUNDS,), run)
+        if self.rounds is None:
+            options["rounds"] = training_length(run, options.get("earlier_steps", ()))
+        return options
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that cannot resume from a single model."""

@@ -69,6 +69,8 @@ ALGORITHMS = "algorithms"
 """Key in ``ATTEMPT`` of the release whose algorithms it uses."""
 CHOSEN = "chosen"
 """Key in ``ATTEMPT`` and ``outcome.json`` of the protocol's ``chosen_options``."""
+CHECKPOINTS = "checkpoints"
+"""Key in ``outcome.json`` of the rounds whose models the run's training record held."""
 TEST_DROPPED = "test_dropped"
 """Key in ``ATTEMPT`` of a table's test samples that were forgotten before it."""
 ATTEMPT_FORMAT = 2
@@ -208,6 +210,7 @@ class OutcomeFolder:
         at, folder, spent = self.rel, self.folder, outcome.preparation
         with together():
             self._write_all_but_outcome_json(outcome)
+        record = outcome.run.record
         reference = None
         # With private training it shares its noise with the committed state.
         reveals = outcome.run.config.private is not None and outcome.run.carried_out
@@ -222,6 +225,7 @@ class OutcomeFolder:
                 "order": len(list(folder.path("outcomes").glob("*/outcome.json"))),
                 "protocol": form_of(outcome.protocol),
                 **({CHOSEN: dict(outcome.chosen)} if outcome.chosen else {}),
+                **({} if record is None else {CHECKPOINTS: sorted(record.checkpoints)}),
                 "base": state_digest(outcome.run.state),
                 "state": state_digest(outcome.state),
                 "ledger": list(outcome.ledger.head),

@@ -20,8 +20,14 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.joined_peers import Identities
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
+from dfl_unlearn.engine.personal_state import (
+    flatten_personal_state,
+    personal_digest,
+    without_curvature_statistics,
+)
+from dfl_unlearn.engine.record.plan import ListedCheckpoints
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import history_to_rows
+from dfl_unlearn.engine.run_events import TRAINS, RunEvent
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.engine.training.loop import train
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
@@ -70,6 +76,12 @@ from dfl_unlearn.unlearning.storage.replay_committed_requests import (
     unverifiable,
     with_first_statistics,
 )
+from dfl_unlearn.unlearning.storage.replayed_history import (
+    as_before_request,
+    check_not_imported,
+    naming_unrepeatable_steps,
+    recorded_checkpoints,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -96,9 +108,13 @@ def resume_and_replay_requests(
             if not folder.is_done:
                 raise
             with reraise_as_corruption(folder.path("manifest.json")):
-                known = read_unfinished_run(folder, read_manifest(folder), **given)
+                # A run that was saved from memory has planned no rounds in its folder.
+                manifest = {"planned": [], **read_manifest(folder)}
+                check_not_imported(folder, manifest)
+                known = read_unfinished_run(folder, manifest, **given)
         if isinstance(known, UnfinishedRun):
-            _restore(known, execution)
+            with naming_unrepeatable_steps(folder, known.manifest):
+                _restore(known, execution)
     return resume(folder.root, rounds=rounds, execution=execution, **given)
 
 
@@ -132,13 +148,16 @@ def _restore(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
         lost = _rebuild_checkpoint(lost, execution)
     elif folder.is_done:
         verify_repeated_training(lost, plan, start)
-        _mark_unfinished(folder)
+        _mark_unfinished(lost)
     else:
         return
     train_in_folder(lost, plan, verified=True)
 
 
-def _mark_unfinished(folder: RunFolder) -> None:
+def _mark_unfinished(lost: UnfinishedRun) -> None:
+    folder = lost.folder
+    if "planned" not in read_manifest(folder):  # an unfinished run needs the entry
+        write_manifest(folder, lost.manifest)
     folder.path("done.json").unlink(missing_ok=True)
     sync_folder(folder.root)
 
@@ -183,11 +202,13 @@ def _rebuild_checkpoint(
     def advanced(run: TrainedRun, done: int, k: int) -> TrainedRun:
         nonlocal doubtful
         if run.state.round < done:
-            run, doubtful = _train_until(before, run, None, done, execution), None
+            run = _train_further(before, run, done, execution)
+            doubtful = None
             check_losses(run, k)
         return run
 
-    run = _train_until(before, None, start, max(first, 1), execution)
+    run = _train_until(before, start, max(first, 1), execution)
+    record = run.record
     check_losses(run, 0)
     for k in range(len(requests) + 1):
         for join in (join for join in joins if join.requests == k):
@@ -199,6 +220,7 @@ def _rebuild_checkpoint(
             )
         if k < len(requests):
             run = advanced(run, int(committed[k]["round"]), k)
+            run = as_before_request(run, manifest, record)
             rounded = state_digest(run.state) != digests[k]
             outcome, verified = compared_replay(run, folder.root, lost.requests[k])
             run = outcome.as_run()
@@ -212,7 +234,7 @@ def _rebuild_checkpoint(
         check_repeated_rounds(lost, final, manifest["state"])
     if doubtful is not None:
         raise unverifiable(doubtful)
-    _mark_unfinished(folder)
+    _mark_unfinished(lost)
     if replayed != committed[-1]["state"]:
         if not sketched:
             _log.warning(
@@ -249,27 +271,47 @@ def _only_trains(outcome: Outcome) -> bool:
 
 def _train_until(
     before: UnfinishedRun,
-    run: TrainedRun | None,
     start: TrainingSnapshot | None,
     rounds: int,
     execution: ExecutionConfig,
 ) -> TrainedRun:
-    """Train in memory up to the next event, from ``run``, ``start`` or scratch."""
-    config = replace(before.config, rounds=rounds)
-    plan = replace(before.training_plan(execution), config=config)
-    if run is not None:
-        plan = replace(plan, topology=run.topology, data=run.data, joins=run.joins)
-        start = TrainingSnapshot(state=run.state, recorded=None)
+    """Train in memory up to the first event, from ``start`` or from scratch."""
+    plan = before.training_plan(execution)
+    config = replace(plan.config, rounds=rounds)
+    listed = ListedCheckpoints(
+        parts=config.record.parts,
+        memory_budget=config.record.memory_budget,
+        rounds=recorded_checkpoints(before, rounds),
+    )
+    plan = replace(plan, config=replace(config, record=listed))
+    run = train(plan, label="replaying", start=start)
+    if run.record is not None:
+        run = replace(run, record=replace(run.record, plan=config.record))
+    return replace(run, config=config)
+
+
+def _train_further(
+    before: UnfinishedRun, run: TrainedRun, rounds: int, execution: ExecutionConfig
+) -> TrainedRun:
+    """Train in memory up to the next event, as ``TrainedRun.train`` did."""
+    plan = replace(
+        before.training_plan(execution),
+        config=replace(before.config, rounds=rounds),
+        topology=run.topology,
+        data=run.data,
+        joins=run.joins,
+    )
     trained = train(
         plan,
         label="replaying",
-        start=start,
-        keeps_record=run is None,
-        ahead=0 if run is None else run.ahead,
+        start=TrainingSnapshot(state=run.state, recorded=None),
+        keeps_record=False,
+        ahead=run.ahead,
     )
-    if run is None:
-        return trained
-    info = {**trained.info, "requests": run.requests}
+    event = RunEvent(kind="training", round=run.state.round, reads=TRAINS)
     return replace(
-        trained, info=info, carried_out=run.carried_out, personal=run.personal
+        trained,
+        info={**run.info, **trained.info, **run.events_entry(event)},
+        carried_out=run.carried_out,
+        personal=without_curvature_statistics(run.personal) or trained.personal,
     )

@@ -117,7 +117,9 @@ def test_a_run_without_requests_is_restored_only_to_its_own_state(tmp_path, chan
         assert resume_and_replay_requests(tmp_path, data=DATA).digest == run.digest
         return
     before = contents(tmp_path)
-    with pytest.raises(ReplayDivergedError, match="after round 12 must have the dig"):
+    with pytest.raises(
+        ReplayDivergedError, match="settings were changed after round 9"
+    ):
         resume_and_replay_requests(tmp_path, data=DATA)
     assert contents(tmp_path) == before
     (tmp_path / "done.json").unlink()

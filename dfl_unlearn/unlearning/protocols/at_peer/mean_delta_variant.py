@@ -211,7 +211,7 @@ class MeanDeltaVariant(RequesterVariant):
             return 0
         if self.protocol.gossip_rounds is not None:
             return self.protocol.gossip_rounds
-        return max(1, training_length(run, self.protocol.earlier_steps) // 10)
+        return default_gossip_rounds(run, self.protocol.earlier_steps)
 
     def _deviations(self, start: CorrectedState) -> str:
         """Describe how this differs from the method as published for one model."""
@@ -230,6 +230,11 @@ class MeanDeltaVariant(RequesterVariant):
         if protocol.cycles > 1:
             parts[-1] += f" after each of {protocol.cycles} parts of the steps"
         return f"deviations from the published method: {', '.join(parts)}"
+
+
+def default_gossip_rounds(run: TrainedRun, earlier_steps: tuple[str, ...]) -> int:
+    """Return the rounds that ``gossip_rounds=None`` stands for: a tenth of training."""
+    return max(1, training_length(run, earlier_steps) // 10)
 
 
 def _stretch_owners_changes(start: CorrectedState, target: float) -> None:

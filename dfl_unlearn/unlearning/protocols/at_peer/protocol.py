@@ -40,7 +40,10 @@ from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     RequesterVariant,
 )
-from dfl_unlearn.unlearning.protocols.at_peer.mean_delta_variant import MeanDeltaVariant
+from dfl_unlearn.unlearning.protocols.at_peer.mean_delta_variant import (
+    MeanDeltaVariant,
+    default_gossip_rounds,
+)
 from dfl_unlearn.unlearning.protocols.at_peer.multi_peer_variants import (
     AllPeersVariant,
     NotifyVariant,
@@ -238,9 +241,13 @@ class AtPeer(AtPeerFields, SupportAttributes):
         return at_peer_search_space(self, scale)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release."""
+        """Return the default gossip rounds, and the steps of an earlier release."""
         possible = (EVALUATION_MODE, GROWING_ROUNDS)
-        return chosen_earlier_steps(self.earlier_steps, possible, run)
+        options = chosen_earlier_steps(self.earlier_steps, possible, run)
+        if self.gossip_rounds is None:
+            steps = options.get("earlier_steps", ())
+            options["gossip_rounds"] = default_gossip_rounds(run, steps)
+        return options
 
     def chosen_for_request(
         self, run: TrainedRun, request: ForgetRequest

@@ -18,6 +18,7 @@ References:
 """
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -116,6 +117,10 @@ class CertifiedRemoval(HiddenGradient, OneModelBaseline):
             validate.number(
                 noise_std=self.noise_std, above=0, error=InvalidPrivacyParameterError
             )
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the default noise."""
+        return {} if self.noise_std else {"noise_std": self._release(run).noise_std}
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject an objective that may not have a unique minimum."""

@@ -21,6 +21,7 @@ References:
 
 import math
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -31,6 +32,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.chosen_options import (
@@ -116,6 +118,13 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
         if self.learning_rate is not None:
             validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
 
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Also return the default learning rate."""
+        options = super().chosen_options(run)
+        if self.learning_rate is None:
+            options["learning_rate"] = DEFAULT_RATE * run.config.local.learning_rate
+        return options
+
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without classes."""
         check_classifier(model, num_classes, "fed-osd", "lowers a label's probability")
@@ -127,7 +136,8 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local
         request, transport = peers.request, peers.transport
-        rate = self.learning_rate or DEFAULT_RATE * local.learning_rate
+        rate = self.learning_rate
+        assert rate is not None  # see chosen_options
         rule, data = optimizer_like(local, rate, decay=0.0), peers.retain
         on_retain = replace(with_learning_rate(run, self.rounds, rate), data=data)
         train, each = (

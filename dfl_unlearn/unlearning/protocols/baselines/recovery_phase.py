@@ -54,8 +54,12 @@ class RecoveringBaseline(SupportAttributes):
         check_earlier_steps(self.earlier_steps, self._possible_steps)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release."""
-        return chosen_earlier_steps(self.earlier_steps, self._possible_steps, run)
+        """Return the default recovery rounds, and the steps of an earlier release."""
+        options = chosen_earlier_steps(self.earlier_steps, self._possible_steps, run)
+        if self.recovery_rounds is None:
+            trained = training_length(run, options.get("earlier_steps", ()))
+            options["recovery_rounds"] = math.ceil(self.recovery_share * trained)
+        return options
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject recovery with a trainer that cannot resume from a state."""
@@ -64,13 +68,11 @@ class RecoveringBaseline(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the unlearning step and the recovery rounds."""
-        peers, rounds = ProtocolContext(self, run, request, rng), self.recovery_rounds
+        peers = ProtocolContext(self, run, request, rng)
         protocol = resolved(self, run)
-        if rounds is None:
-            trained = training_length(run, protocol.earlier_steps)
-            rounds = math.ceil(self.recovery_share * trained)
+        assert protocol.recovery_rounds is not None
         models, info = protocol._step(peers)
-        protocol._recover(peers, models, rounds)
+        protocol._recover(peers, models, protocol.recovery_rounds)
         return peers.outcome(info=info)
 
     def _step(self, peers: ProtocolContext) -> StepResult:

@@ -1,6 +1,7 @@
 """Retraining for fewer rounds: the baseline that a cheaper protocol has to beat."""
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
@@ -69,6 +70,10 @@ class ShortRetrain(SupportAttributes):
         rates = log_range(0.7 * scale.learning_rate, 8.0 * scale.learning_rate)
         return {"learning_rate": rates, "rounds": scale.affordable(scale.rounds)}
 
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the default rounds."""
+        return {} if self.rounds else {"rounds": self._rounds(run.config)}
+
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training whose noise or schedule is not ours to shorten."""
         if config.private is not None or not config.local.known:
@@ -117,9 +122,12 @@ class ShortRetrain(SupportAttributes):
         )
         return peers.outcome(certificate=certificate)
 
+    def _rounds(self, config: SimulationConfig) -> int:
+        return self.rounds or max(1, config.rounds // 3)
+
     def _shortened(self, config: SimulationConfig) -> SimulationConfig:
         """Return the settings in which round t has the rate of round t T / rounds."""
-        rounds = self.rounds or max(1, config.rounds // 3)
+        rounds = self._rounds(config)
         local = config.local
 
         def compressed(count: int) -> int:

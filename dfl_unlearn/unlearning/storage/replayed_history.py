@@ -1,0 +1,113 @@
+"""What a run folder shows of the steps before each request.
+
+A protocol reads more of a run than its models: its events, from which default rounds
+follow, and the checkpoints of its training record. A replay takes both from the folder.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.run_events import EVENTS, RunEvent
+from dfl_unlearn.engine.trained_run import IMPORTED, TrainedRun
+from dfl_unlearn.errors import RefusedError, ReplayDivergedError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.resuming import UnfinishedRun
+from dfl_unlearn.unlearning.storage.attempt_folders import CHECKPOINTS
+
+_RESTORE = "restore state/final.safetensors from a copy"
+
+
+def as_before_request(
+    run: TrainedRun, manifest: Mapping[str, Any], record: TrainingRecord | None
+) -> TrainedRun:
+    """Return a replayed run with the stored events that preceded its next request.
+
+    It also gets the ``record`` of the first training back if that request read it,
+    which a commit with ``keep_checkpoints`` allows.
+    """
+    events = _stored_events(manifest)
+    positions = [k for k, event in enumerate(events) if event.kind == "request"]
+    if len(positions) != len(manifest["committed"]):  # up to format 3, there are none
+        return run
+    position = positions[len(run.carried_out)]
+    if "training record" in (events[position].reads or ()):
+        run = replace(run, record=record)
+    earlier = [event.to_json() for event in events[:position]]
+    return replace(run, info={**run.info, EVENTS: earlier})
+
+
+def recorded_checkpoints(before: UnfinishedRun, rounds: int) -> tuple[int, ...]:
+    """Return the rounds that training had recorded when it ended after ``rounds``.
+
+    The first request's outcome lists them. For an older one they follow from the
+    parts in which training was planned, each of which spaced its own checkpoints.
+    """
+    folder, manifest, config = before.folder, before.manifest, before.config
+    rel = f"{manifest['committed'][0]['at']}/outcome.json"
+    with reraise_as_corruption(folder.path(rel)):
+        if (listed := folder.read_json(rel).get(CHECKPOINTS)) is not None:
+            for each in listed:
+                validate.integer(checkpoints=each, at_least=1)
+            return tuple(listed)
+    ends = {part["first"] + part["rounds"] for part in manifest["planned"]}
+    ends |= {part["first"] for part in manifest["planned"]}
+    state_bytes = before.data.n * before.model.size * config.item_size
+    checkpoints: list[int] = []
+    first = 0
+    for end in (*sorted(end for end in ends if 0 < end < rounds), rounds):
+        spaced = config.record.checkpoint_rounds(end, state_bytes)
+        checkpoints += [each for each in spaced if each > first]
+        first = end
+    return tuple(checkpoints)
+
+
+def check_not_imported(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
+    """Reject the replay of imported models that were never trained here."""
+    if "arithmetic" not in manifest["info"]:
+        raise RefusedError(
+            f"{folder.root}: must have been trained by this package to be replayed, "
+            f"got imported models; {_RESTORE}, or import them again"
+        )
+
+
+@contextmanager
+def naming_unrepeatable_steps(
+    folder: RunFolder, manifest: Mapping[str, Any]
+) -> Iterator[None]:
+    """Blame a diverging replay on a step that the folder cannot repeat, if it has one.
+
+    Such a step is no reason to refuse in advance, since a later checkpoint or an exact
+    retraining may have made it irrelevant.
+    """
+    try:
+        yield
+    except ReplayDivergedError as error:
+        if not (step := _unrepeatable_step(manifest)):
+            raise
+        raise ReplayDivergedError(
+            f"replay: {folder.root} must hold every step that led to its models, got "
+            f"a run {step}; {_RESTORE}"
+        ) from error
+
+
+def _unrepeatable_step(manifest: Mapping[str, Any]) -> str:
+    """Describe the first step whose inputs the folder does not hold; "" if none."""
+    if manifest["info"].get(IMPORTED):
+        return "that began with imported models"
+    for event in _stored_events(manifest):
+        if event.kind == "settings":
+            return f"whose settings were changed after round {event.round}"
+        if event.kind == "replacement":
+            return f"whose models or samples were replaced after round {event.round}"
+    if len(manifest.get("carried_out", ())) > len(manifest["forgotten"]):
+        return "with a request that as_run applied before the run was saved"
+    return ""
+
+
+def _stored_events(manifest: Mapping[str, Any]) -> list[RunEvent]:
+    return [RunEvent.from_json(event) for event in manifest["info"].get(EVENTS, ())]
