@@ -1,6 +1,7 @@
 """Contact traces as time-varying topologies."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -27,23 +28,31 @@ def load_contacts(
     path: str | os.PathLike[str],
     *,
     window: float,
+    columns: Sequence[int | str] | None = None,
     keep_empty: bool = False,
     largest_component: bool = False,
     max_bytes: int = MAX_BYTES,
 ) -> tuple[Topology, ListedNetworks]:
     r"""Read a contact trace as a topology that changes in every round.
 
-    Each line is ``time i j``, or ``i j time``; further columns are ignored. Times are
-    numbers or ISO 8601 dates. Starting at the first contact, time is cut into windows,
-    and in each round the peers that met in its window are neighbours.
+    Each line has a time and two peers, in any order; further columns are ignored. Times
+    are numbers or ISO 8601 dates. Starting at the first contact, time is cut into
+    windows, and in each round the peers that met in its window are neighbours.
 
-    A header is a line that calls one column ``time``, ``t`` or ``date``. Any other line
-    without a readable time is rejected if it names a peer. Otherwise it is skipped at
-    the top of the file, with a warning if it could be a contact.
+    The columns are found by their names, such as ``time``, ``round`` or ``start_date``
+    and ``src`` or ``node1``, in a header or a comment. Where names do not decide, the
+    content does: the peers' columns share their names, and times tend to be sorted. If
+    several readings remain, the file is refused. If one of them is ``time i j``, or has
+    the first three columns with one called ``time``, that one is taken with a warning.
+
+    Any other line without a readable time is rejected if it names a peer. Otherwise it
+    is skipped at the top of the file, with a warning if it could be a contact.
 
     Args:
         path: A text file, which may be compressed with gzip.
         window: Length of a window, in the file's unit of time; in seconds for dates.
+        columns: The columns of the time and the two peers, in this order, by name or by
+            number from 0. None finds them.
         keep_empty: Keep the windows without any contact, such as nights, as rounds of
             local training. By default they are skipped.
         largest_component: Drop all peers outside the largest component of the union.
@@ -54,8 +63,10 @@ def load_contacts(
         ``SimulationConfig``. It repeats after ``len(schedule.networks)`` rounds.
 
     Raises:
-        InvalidArgumentError: If the window gives too many rounds.
-        TopologyError: If a line is not a contact, or the union is disconnected.
+        InvalidArgumentError: If the window gives too many rounds, or the file lacks one
+            of the ``columns``.
+        TopologyError: If a line is not a contact, the columns are ambiguous, or the
+            union is disconnected.
 
     Example:
         >>> import pathlib, tempfile
@@ -73,7 +84,7 @@ def load_contacts(
     validate.integer(max_bytes=max_bytes, at_least=1)
     where = validate.strip_control_chars(str(path))
     text = decode_text(read_file(Path(path), where, max_bytes), where)
-    contacts = contact_columns(split_rows_and_columns(text, where), where)
+    contacts = contact_columns(split_rows_and_columns(text, where), where, columns)
     links = renumber_in_natural_order(
         contacts.links(where), where, comma=contacts.table.separator in ";\t"
     )
