@@ -4,6 +4,7 @@ The statistics come from the test samples, which no peer trains on, so no forgot
 training sample enters them. The exceptions are in ``data.preprocessing_assumptions``.
 """
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -13,14 +14,18 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.wording import counted
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.column_names_and_types import (
     as_categories,
+    nearest_category,
     with_numeric_types,
     with_string_names,
 )
 from dfl_unlearn.data.formats.tensor_conversion import frame_to_tensor
 from dfl_unlearn.errors import DataError
+
+_log = logging.getLogger(__name__)
 
 Statistics = Mapping[str, tuple[float, float]]
 """The mean and the standard deviation of each column that is standardized."""
@@ -29,6 +34,7 @@ Input = tuple[str, str | None]
 """The column of a model input, and its category if the column is one-hot encoded."""
 
 _PROBED_ROWS = 100
+_NAMED_VALUES = 3  # of a column's unknown categories
 LEAST_ROWS = 5  # with fewer, the estimate of a deviation can be arbitrarily small
 
 
@@ -111,7 +117,8 @@ class TablePreprocessing:
             table: A DataFrame with the input columns.
 
         Returns:
-            Float32 inputs, shape ``(R, F)``. An unknown category sets no input.
+            Float32 inputs, shape ``(R, F)``. An unknown category sets no input, and
+            is named in a warning.
 
         Raises:
             DataError: If a column is absent, or has a gap that is not imputed.
@@ -130,6 +137,8 @@ class TablePreprocessing:
                 "empty cell, got one; fill it, or train with missing='impute'"
             )
         frame = with_numeric_types(frame, list(self.numeric))
+        for name, positions in self._category_positions().items():
+            _warn_of_unknown_categories(name, frame[name], list(positions))
         inputs, numbers = self.encoded("table", frame)
         raw = TensorBatch(numbers, torch.zeros(len(frame), dtype=torch.int64))
         return replace(self, labels=()).applied(inputs, raw).inputs
@@ -139,16 +148,20 @@ class TablePreprocessing:
         import pandas as pd
 
         inputs = np.zeros((len(frame), len(self.inputs)), np.float32)
-        positions: dict[str, dict[str, int]] = {}
-        for k, each in enumerate(self.inputs):
-            if each is not None and each[1] is not None:
-                positions.setdefault(each[0], {})[each[1]] = k
-        for name, at in positions.items():
+        for name, at in self._category_positions().items():
             codes = pd.Index(list(at)).get_indexer(as_categories(frame[name], at))
             rows = np.flatnonzero(codes >= 0)
             inputs[rows, np.array(list(at.values()))[codes[rows]]] = 1
         numbers = frame_to_tensor(place, frame[list(self.numeric)])[0]
         return torch.from_numpy(inputs), numbers.double()
+
+    def _category_positions(self) -> dict[str, dict[str, int]]:
+        """Return the position among the inputs of each category, by column."""
+        positions: dict[str, dict[str, int]] = {}
+        for k, each in enumerate(self.inputs):
+            if each is not None and each[1] is not None:
+                positions.setdefault(each[0], {})[each[1]] = k
+        return positions
 
     def standardized(self, values: Tensor, columns: Sequence[str]) -> Tensor:
         """Standardize and impute values, whose last axis has the given columns."""
@@ -165,6 +178,28 @@ class TablePreprocessing:
         values = self.standardized(raw.inputs, list(numeric))
         inputs[:, list(numeric.values())] = values.float()
         return TensorBatch(inputs, self.standardized(raw.labels, self.labels))
+
+
+def _warn_of_unknown_categories(name: str, cells: Any, known: Sequence[str]) -> None:
+    """Warn of a column's values that are no category; an empty cell is none of them."""
+    unknown = cells[cells.notna() & as_categories(cells, known).isna()].astype(str)
+    if unknown.empty:
+        return
+    values = unknown.value_counts().index.tolist()
+    described = [
+        f"{validate.safe_repr(value)} (nearest known value: "
+        f"{validate.safe_repr(nearest_category(value, known))})"
+        for value in values[:_NAMED_VALUES]
+    ]
+    if more := len(values) - len(described):
+        described.append(f"and {more:,} more")
+    _log.warning(
+        "table: column %s has an unknown category in %s: %s; it is encoded as no "
+        "category, so correct it if it is misspelled",
+        validate.safe_repr(name),
+        counted(len(unknown), "row"),
+        ", ".join(described),
+    )
 
 
 def column_statistics(

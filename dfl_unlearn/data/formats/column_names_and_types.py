@@ -2,6 +2,7 @@
 
 import unicodedata
 from collections.abc import Collection, Sequence
+from difflib import SequenceMatcher
 from typing import Any
 
 from dfl_unlearn._core import validate
@@ -33,6 +34,14 @@ def cell_text(value: Any) -> str:
     """Return a cell as text; gaps make pandas hold integers as floats."""
     whole = isinstance(value, float) and value.is_integer()
     return str(int(value)) if whole else str(value)
+
+
+def nearest_category(value: str, known: Collection[str]) -> str:
+    """Return the most similar known value, ignoring case and surrounding spaces."""
+    folded = value.strip().casefold()
+    return max(
+        known, key=lambda x: SequenceMatcher(None, folded, x.strip().casefold()).ratio()
+    )
 
 
 def as_categories(cells: Any, categories: Collection[str]) -> Any:

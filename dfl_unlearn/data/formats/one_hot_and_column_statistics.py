@@ -18,6 +18,7 @@ from dfl_unlearn.data.formats.column_names_and_types import (
     cell_text,
     describe_row,
     folded,
+    nearest_category,
 )
 from dfl_unlearn.data.labels import natural_sort_key, warn_similar_names
 from dfl_unlearn.data.table_preprocessing import (
@@ -79,7 +80,13 @@ def with_declared_categories(
                     f"{problem}; add it to categories, or treat such cells as empty "
                     "with missing='drop' or missing='impute'"
                 )
-            _LOG.warning("%s; %d such cells count as empty", problem, len(undeclared))
+            nearest = nearest_category(str(frame[name].iloc[row]), categories[name])
+            _LOG.warning(
+                "%s; %d such cells count as empty (nearest known value: %s)",
+                problem,
+                len(undeclared),
+                validate.safe_repr(nearest),
+            )
         frame[name] = cells
     return frame
 
