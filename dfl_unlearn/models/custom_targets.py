@@ -149,7 +149,10 @@ def _gives_class_scores(
     with warnings.catch_warnings(), torch.no_grad():
         warnings.simplefilter("ignore")  # training will emit them again
         outputs = model.outputs(model.init(RngTree(0)).float(), inputs[:2])
-        found = reads_class_scores(loss, outputs, num_classes)
+        # Where the first probe finds no class scores, a model may have a metric, and a
+        # stored run may hold its loss as the score.
+        confident = model.metric is None and not model.keeps_loss_score
+        found = reads_class_scores(loss, outputs, num_classes, confident=confident)
     if model.always_classifies and not found:
         _log.warning(
             "model: gives no class scores, so the accuracies of this run of version "

@@ -233,6 +233,7 @@ class FlatModel:
     metric: Loss | None = None
     own_score: OwnScore | None = None
     always_classifies = False  # whether any outputs count as class scores, as in 0.6.0
+    keeps_loss_score = False  # whether a truncated loss hides class scores, as in 0.7.0
     label_columns = 0
     _ignored_label = -100  # of a torch loss that has a name here; only masks have it
     _linear = False  # one linear layer with ``label_loss``
@@ -539,6 +540,14 @@ class FlatModel:
         earlier.always_classifies = True
         if self.lacks_class_scores:
             earlier.own_score = None
+        return earlier
+
+    def with_stored_loss_score(self) -> "FlatModel":
+        """Return the model of a run whose history holds its loss, not an accuracy."""
+        if type(self) is not FlatModel or self._loss is None:
+            return self
+        earlier = copy.copy(self)
+        earlier.keeps_loss_score = True
         return earlier
 
     def with_whole_batches(self) -> "FlatModel":

@@ -24,6 +24,7 @@ _log = logging.getLogger(__name__)
 _ROWS = 7  # besides one sample of each class
 _MOST_NUMBERS = 2**22  # of a probe's outputs
 _ROUNDING = 1e-4  # relative
+_MARGINS = (3.0, 8.0, 16.0)  # lead of the favoured class's logit over the others
 _SAME_SUM = 1e-6  # relative difference of the same terms in another order
 
 
@@ -103,11 +104,14 @@ def _draws_random_numbers(
     )
 
 
-def reads_class_scores(loss: CustomLoss, outputs: Tensor, num_classes: int) -> bool:
+def reads_class_scores(
+    loss: CustomLoss, outputs: Tensor, num_classes: int, *, confident: bool = True
+) -> bool:
     """Return whether a loss rewards the output that a label selects; True if in doubt.
 
     Reconstructions and embeddings fail this test: their loss stays the same if the
-    classes are renamed. Only the shape of ``outputs`` matters.
+    classes are renamed. Only the shape of ``outputs`` matters. A truncated loss is
+    flat unless the outputs favour a class strongly, which ``confident`` also tries.
     """
     probes = list(
         probe_batches(outputs, torch.zeros(1, dtype=torch.int64), num_classes)
@@ -123,14 +127,24 @@ def reads_class_scores(loss: CustomLoss, outputs: Tensor, num_classes: int) -> b
         return False in results or True not in results
     # Probabilities lie in the domain of every loss. Each row favours its label.
     labels = torch.arange(2 * num_classes) % num_classes
-    scores = (3.0 * (labels[:, None] == torch.arange(outputs.shape[1]))).softmax(1)
-    right, wrong = (
-        _value_and_gradient(function, scores, labels)
-        for function in (loss.of_batch, renamed)
-    )
-    if right is None or wrong is None:
-        return True
-    return bool(wrong[0] - right[0] > _SAME_SUM * right[0].abs())
+    favoured = (labels[:, None] == torch.arange(outputs.shape[1])).float()
+    candidates = [(3.0 * favoured).softmax(1)]
+    for margin in _MARGINS if confident else ():
+        logits = margin * favoured
+        candidates += [logits, logits.softmax(1), logits.log_softmax(1)]
+    for scores in candidates:
+        right, wrong = (
+            _value_and_gradient(function, scores, labels)
+            for function in (loss.of_batch, renamed)
+        )
+        if right is None or wrong is None:
+            if scores is candidates[0]:
+                return True
+            continue  # it lies outside the loss's domain
+        penalty = wrong[0] - right[0]
+        if penalty.abs() > _SAME_SUM * right[0].abs():
+            return bool(penalty > 0)
+    return False
 
 
 def probe_batches(

@@ -174,6 +174,8 @@ def read_model(
         model = _with_stored_prompt(model, manifest)
     if isinstance(model, FlatModel) and NO_CLASS_SCORES not in manifest:
         model = model.with_accuracy_of_0_6()
+    elif isinstance(model, FlatModel):
+        model = model.with_stored_loss_score()
     model = with_column_targets(model, manifest.get(COLUMN, ()))
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
