@@ -24,6 +24,8 @@ from dfl_unlearn.rng import RngTree
 
 _log = logging.getLogger(__name__)
 
+_WEIGHT_FILES = ("model.safetensors", "model.safetensors.index.json")
+
 LOADED_OTHERWISE_IN_0_6: "WeakKeyDictionary[nn.Module, ModelSpec]" = WeakKeyDictionary()
 """The results of ``load_network`` whose source gave another network in that version."""
 
@@ -95,7 +97,9 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     spec = as_spec(spec)
     is_adapter = _has_file(spec, "adapter_config.json")
     if spec.source == "path":
-        is_adapter &= not _has_file(spec, "config.json")
+        # The base's config.json may lie beside an adapter; a whole model has weights.
+        has_weights = any(_has_file(spec, name) for name in _WEIGHT_FILES)
+        is_adapter &= not (has_weights and _has_file(spec, "config.json"))
     load = _load_adapter if is_adapter else load_with
     network, tokenizer = load(AutoModelForCausalLM, spec)
     return network, Encoder(tokenizer, chat=Encoder(tokenizer).uses_chat)

@@ -1,0 +1,27 @@
+"""A folder is an adapter's unless it holds a whole model."""
+
+import pytest
+import torch
+from library_models import peft, tf
+
+from dfl_unlearn.language import load_network
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")
+
+
+def test_an_adapter_may_lie_beside_the_config_of_its_base(tmp_path):
+    tokenizer = tf.ByT5Tokenizer()
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = tf.LlamaConfig(vocab_size=len(tokenizer), num_hidden_layers=1, **sizes)
+    for part in (tf.LlamaForCausalLM(config), tokenizer):
+        part.save_pretrained(tmp_path / "base")
+    lora = peft.LoraConfig(r=2, task_type="CAUSAL_LM", init_lora_weights=False)
+    base = tf.AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    tokens = torch.tensor([[70, 71, 84]])
+    plain = base(tokens).logits
+    adapted = peft.get_peft_model(base, lora).eval()
+    for part in (adapted, adapted.config, tokenizer):
+        part.save_pretrained(tmp_path / "adapter")
+    logits = load_network(tmp_path / "adapter")[0].eval()(tokens).logits
+    torch.testing.assert_close(logits, adapted(tokens).logits)
+    assert not torch.allclose(logits, plain)
