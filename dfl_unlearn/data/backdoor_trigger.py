@@ -1,7 +1,7 @@
 """Backdoor triggers: an image patch and its target class."""
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import torch
@@ -89,9 +89,34 @@ class Trigger:
 class Backdoor:
     """A planted backdoor: images with the trigger should get the target class.
 
-    ``poisoned`` holds the ``PeerData.origin`` of every sample that was given a trigger.
+    Attributes:
+        trigger: The patch; the last one planted, if there are ``several``.
+        target: The class, likewise.
+        poisoned: The ``PeerData.origin`` of every sample that was given a trigger.
+        several: If the data have different triggers or targets, one backdoor for each,
+            with its own samples; otherwise empty.
+        triggered_rows: For one of ``several``, the start and end of its rows in
+            ``PeerData.triggered``.
     """
 
     trigger: Trigger
     target: int
     poisoned: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    several: tuple["Backdoor", ...] = field(default=(), repr=False)
+    triggered_rows: tuple[int, int] = field(default=(0, 0), compare=False, repr=False)
+
+    def followed_by(self, later: "Backdoor") -> "Backdoor":
+        """Return the backdoor of data in which another one is planted after this."""
+        distinct = list(self.several or (self,))
+        if later in distinct:  # further samples get the same trigger and target
+            k = distinct.index(later)
+            distinct[k] = replace(
+                later, poisoned=(*distinct[k].poisoned, *later.poisoned)
+            )
+        else:
+            distinct.append(later)
+        return replace(
+            later,
+            poisoned=(*self.poisoned, *later.poisoned),
+            several=tuple(distinct) if len(distinct) > 1 else (),
+        )

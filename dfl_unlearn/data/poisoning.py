@@ -99,6 +99,10 @@ def backdoored(
 ) -> tuple["PeerData", ForgetRequest]:
     """Plant a backdoor: add a trigger to some samples and relabel them as the target.
 
+    Further calls with the same trigger and target add samples to this backdoor, and
+    others plant another. ``attack-success`` then scores the backdoor whose samples a
+    request removes. If it removes those of several or of none, there is no such score.
+
     Args:
         data: The peers' data, which must be images.
         trigger: The patch.
@@ -182,9 +186,10 @@ def backdoored(
             **which,
         }
         recipe = {**data.recipe, "backdoor": planting}
-    earlier = () if data.backdoor is None else data.backdoor.poisoned
-    planted = (*earlier, *data.origin[index.numpy()].tolist())
+    planted = tuple(data.origin[index.numpy()].tolist())
     backdoor = Backdoor(trigger=trigger, target=target, poisoned=planted)
+    if data.backdoor is not None:
+        backdoor = data.backdoor.followed_by(backdoor)
     return replace(poisoned, backdoor=backdoor, recipe=recipe), request
 
 

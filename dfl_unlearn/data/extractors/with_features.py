@@ -20,6 +20,7 @@ from torch.nn.functional import normalize, pad
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.backdoor_trigger import Backdoor
 from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
 from dfl_unlearn.data.extractors import random_features
 from dfl_unlearn.data.extractors.cache import FeatureCache, feature_cache_key
@@ -100,7 +101,7 @@ def replace_with_features(
         assumption = _assume_public_centring(
             assumption, "test samples that may be the peers'"
         )
-    triggered = _backdoored_test_images(data)
+    triggered, backdoor = _backdoored_test_images(data)
     batches = [*all_batches(data), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
     key = extractor.key if options.cache else None
@@ -138,6 +139,7 @@ def replace_with_features(
         data,
         store=store,
         test=test,
+        backdoor=backdoor,
         triggered=others.pop() if triggered else None,
         own_tests=tuple(others) or None,
         name=f"{data.name} ({extractor.name})",
@@ -270,15 +272,28 @@ def _assume_public_centring(known: Assumption, rows: str) -> Assumption:
     return replace(known, source="assumed", note=f"{known.note}; {note}")
 
 
-def _backdoored_test_images(data: PeerData) -> list[TensorBatch]:
-    """Return triggered test images; a trigger cannot be applied to features later."""
+def _backdoored_test_images(
+    data: PeerData,
+) -> tuple[list[TensorBatch], Backdoor | None]:
+    """Return triggered test images; a trigger cannot be applied to features later.
+
+    Those of several backdoors form one batch, in which the result locates each.
+    """
     if data.backdoor is None:
-        return []
-    index = torch.nonzero(data.test.labels != data.backdoor.target)[:, 0]
-    if len(index) > _TRIGGERED:
-        index = index[torch.arange(_TRIGGERED) * len(index) // _TRIGGERED]
-    images = data.backdoor.trigger.apply(data.test.inputs[index])
-    return [TensorBatch(images, data.test.labels[index])]
+        return [], None
+    images, labels, located = [], [], []
+    start = 0
+    for backdoor in data.backdoor.several or (data.backdoor,):
+        index = torch.nonzero(data.test.labels != backdoor.target)[:, 0]
+        if len(index) > _TRIGGERED:
+            index = index[torch.arange(_TRIGGERED) * len(index) // _TRIGGERED]
+        images.append(backdoor.trigger.apply(data.test.inputs[index]))
+        labels.append(data.test.labels[index])
+        located.append(replace(backdoor, triggered_rows=(start, start + len(index))))
+        start += len(index)
+    batch = TensorBatch(torch.cat(images), torch.cat(labels))
+    several = tuple(located) if data.backdoor.several else ()
+    return [batch], replace(data.backdoor, several=several)
 
 
 def _fit_transform(public: Tensor | None, whiten: int | None) -> FittedTransform:

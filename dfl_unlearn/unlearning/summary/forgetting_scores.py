@@ -18,6 +18,10 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
+from dfl_unlearn.data.scored_backdoor import (
+    ambiguous_backdoor_note,
+    with_scored_backdoor,
+)
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
@@ -116,7 +120,8 @@ class ForgettingScores:
         self._size = int(np.clip(affordable, _LEAST_SAMPLES, _MOST_SAMPLES))
         self._metric = f"forget-{run.score}"
         poisoned = run.score == "accuracy" and forgets_poison(run.data, outcome.request)
-        if poisoned and triggered_samples(run.data, 1) is not None:
+        scored = with_scored_backdoor(run.data, self._forgotten)
+        if poisoned and triggered_samples(scored, 1) is not None:
             self._metric = TRIGGER
         if run.model.generates and len(self._classes_gone):
             self._metric = DRAWN
@@ -144,7 +149,10 @@ class ForgettingScores:
             text += f" (on {samples:,} samples and {peers} peers)"
         if unjudged := self.why_unjudged():
             unjudged = f"; not judged {unjudged}"
-        return {TITLES[self._metric]: text + self._owners_score() + unjudged}
+        lines = {TITLES[self._metric]: text + self._owners_score() + unjudged}
+        if note := ambiguous_backdoor_note(self._outcome.run.data, self._forgotten):
+            lines["backdoors"] = note
+        return lines
 
     def note(self, name: str) -> str:
         """Return the note if half of a signal stays, on average or at an owner."""
@@ -233,6 +241,7 @@ class ForgettingScores:
         data = run.data
         retained = data.keep & ~self._forgotten
         if self._metric == TRIGGER:
+            data = with_scored_backdoor(data, self._forgotten)
             assert data.backdoor is not None
             poisoned = data.backdoor.poisoned
             if not poisoned or np.isin(data.origin[retained], poisoned).any():
@@ -256,7 +265,9 @@ class ForgettingScores:
     def _samples(self, data: PeerData) -> TensorBatch:
         if self._metric != TRIGGER:
             return stratified(data.store, self._forgotten, self._size)
-        samples = triggered_samples(data, self._size)
+        samples = triggered_samples(
+            with_scored_backdoor(data, self._forgotten), self._size
+        )
         assert samples is not None
         return samples
 
