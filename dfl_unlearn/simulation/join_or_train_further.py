@@ -37,6 +37,7 @@ from dfl_unlearn.engine.training.curvature_statistics import (
     check_statistics_storable,
 )
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
+from dfl_unlearn.engine.training.learning_check import warn_if_not_learned
 from dfl_unlearn.engine.training.loop import TrainingPlan, state_after_join, train
 from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
@@ -102,6 +103,7 @@ def train_further(
             with folder.locked():
                 manifest = _current_manifest(folder, run)
                 trained = extend_in_folder(folder, manifest, run, plan, callbacks)
+    warn_if_not_learned(trained)
     notify_callbacks(callbacks, "on_end", trained)
     return trained
 
