@@ -93,14 +93,24 @@ def with_recorded_methods(sweep: Sweep, plan: Mapping[str, Any], release: int) -
     unstated = (("normalize", "epochs"), ("normalize",), ("epochs",), ())
     for start, options in product(starts, unstated):
         earlier = _mapped(start, partial(_manif_as_in_0_6, unstated=options))
-        if differs(earlier) and has_all_cases(earlier) and not has_all_cases(sweep):
-            if start is not sweep:
-                _log.warning(
-                    "a method whose stated options are its defaults keeps the settings "
-                    "of its name, as in the folder's cases of 0.4.0; a new folder uses "
-                    "the stated ones"
-                )
-            return earlier
+        if not differs(earlier) or not has_all_cases(earlier):
+            continue
+        only_new_cases_differ = has_all_cases(sweep)
+        if only_new_cases_differ and start is not sweep:
+            continue
+        if only_new_cases_differ:
+            _log.warning(
+                "manif-smc gets the settings of 0.6.0 in this folder, also as a new "
+                "variant: 40 normalized steps, and no lend_means; a new folder uses "
+                "the present ones"
+            )
+        elif start is not sweep:
+            _log.warning(
+                "a method whose stated options are its defaults keeps the settings of "
+                "its name, as in the folder's cases of 0.4.0; a new folder uses the "
+                "stated ones"
+            )
+        return earlier
     return sweep
 
 

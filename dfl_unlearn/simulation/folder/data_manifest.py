@@ -64,6 +64,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     RECORDS,
     RETAINED,
     STATISTICS,
+    written_by,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
@@ -305,12 +306,13 @@ def verified_data(
     raise error(
         f"{folder.root}/manifest.json: data must have the fingerprint "
         f"{known['fingerprint'][:16]}..., got {found[:16]}...; "
-        f"{data_mismatch_remedy(folder, known)}"
+        f"{data_mismatch_remedy(folder, manifest)}"
     )
 
 
-def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
+def data_mismatch_remedy(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
     """Return the remedy for data that are not those of the manifest's data entry."""
+    known, version = manifest["data"], written_by(manifest)
     files = ", ".join(_locate_files(folder, known).values())
     remedy = (
         f"{validate.strip_control_chars(files)} has changed since training: restore "
@@ -319,16 +321,18 @@ def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
         else f"pass the data that the run was trained on, {_describe_data(known)}"
     )
     is_table = str((known.get("about") or {}).get("name")).startswith("table")
-    if not files and STATISTICS not in known and is_table:
-        remedy += "; for a run of an earlier version, give from_table legacy=True"
-    elif not files and STATISTICS in known and RECORDS not in known:
+    is_given_table = not files and STATISTICS in known
+    has_lists = (known["recipe"] or {}).get("partition") == "lists"
+    if version <= (0, 1) and not files and is_table:
+        remedy += "; for a run of version 0.1.0, give from_table legacy=True"
+    elif version <= (0, 2) and is_given_table:
         remedy += (
             "; for a run of version 0.2.0, give from_table legacy_cells=True, and the "
             "partition lists legacy=True"
         )
-    elif RECORDS not in known and (known["recipe"] or {}).get("partition") == "lists":
+    elif version <= (0, 2) and has_lists:
         remedy += "; for a run of an earlier version, give the partition legacy=True"
-    if not files and STATISTICS in known:
+    if version <= (0, 6) and is_given_table:
         remedy += "; for a CSV file as 0.6.0 read it, give from_table header='widest'"
     if "features" in (known["recipe"] or {}):
         remedy += (

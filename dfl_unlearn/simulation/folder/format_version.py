@@ -4,6 +4,7 @@ Readers ignore unknown entries. Formats from 2 on signal that some entries must 
 ignored; without them an entry keeps its older meaning. See ``contributing/formats.md``.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -50,6 +51,20 @@ ERASED, ERASING = "erased", "erasing"
 """Keys of the number of erased requests, and of the personal state's former digest."""
 ERASED_STATE = "erased_state"
 """Key of the digest of the models at the last erasure that followed a commit."""
+
+
+Version = tuple[int, ...]
+"""The major and minor number of a version of the package."""
+
+
+def parse_version(text: str) -> Version:
+    """Return the major and minor number of a version such as ``0.7.0``."""
+    return tuple(map(int, re.findall(r"\d+", text)[:2]))
+
+
+def written_by(manifest: Mapping[str, Any]) -> Version:
+    """Return the version that last trained a run in its folder, or saved it."""
+    return parse_version(str(manifest.get("versions", {}).get("dfl_unlearn", "0.1.0")))
 
 
 def write_manifest(folder: RunFolder, manifest: Mapping[str, Any]) -> None:

@@ -189,7 +189,7 @@ def read_retained_data(
     raise error(
         f"{folder.root}/manifest.json: data must have the retained samples with the "
         f"fingerprint {known['fingerprint'][:16]}..., got {got}; "
-        f"{data_mismatch_remedy(folder, known)}. Only forgotten samples may be "
+        f"{data_mismatch_remedy(folder, manifest)}. Only forgotten samples may be "
         f"overwritten, or deleted{limits}"
         + (f"; {JOINED_ROWS}" if FIRST in (known["recipe"] or ()) else "")
     )
