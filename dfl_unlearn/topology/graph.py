@@ -8,7 +8,8 @@ the graph's node order, which NetworkX's arrays and iterators also use.
 
 import hashlib
 import html
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -97,6 +98,8 @@ class Topology:
             have no edges, and are ignored for connectivity, spectrum and diameter.
         server: Whether all messages go through a server, which holds no data and is not
             a peer. Every peer then gets the global mean, so the graph is complete.
+        options: The arguments of the family or graph file and the ``mixing`` rule, if
+            ``load_topology`` built it. A study names its graphs by them.
 
     Example:
         >>> import networkx as nx
@@ -114,6 +117,9 @@ class Topology:
     connected: bool = True
     left: tuple[int, ...] = ()
     server: bool = False
+    options: Mapping[str, Any] = field(
+        default_factory=dict, repr=False, metadata={"derived": True}
+    )
 
     def __post_init__(self) -> None:
         """Check graph, weights and labels, and freeze copies of them."""

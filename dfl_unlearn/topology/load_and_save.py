@@ -238,7 +238,16 @@ def _build_from_family(
         return Topology.single()
     mixing = mixing or default_mixing_rule(graph)
     topology = Topology.from_graph(graph, mixing, name=title, **options)
-    return replace(topology, server=True) if graph.graph.get("server") else topology
+    if graph.graph.get("server"):
+        topology = replace(topology, server=True)
+    defaults = {k: x.default for k, x in own.items() if x.default is not x.empty}
+    return _with_options(topology, {**defaults, **parameters, "mixing": mixing})
+
+
+def _with_options(topology: Topology, options: Mapping[str, Any]) -> Topology:
+    """Record the options of a new topology, without validating its weights again."""
+    object.__setattr__(topology, "options", options)
+    return topology
 
 
 @gc_paused()
@@ -265,11 +274,11 @@ def _load_graph(
             f"{len(labels)} peers"
         )
     try:
-        return Topology.of_peers(
-            graph, mixing or default_mixing_rule(graph), name=path.stem, labels=labels
-        )
+        mixing = mixing or default_mixing_rule(graph)
+        topology = Topology.of_peers(graph, mixing, name=path.stem, labels=labels)
     except TopologyError as error:
         raise type(error)(f"{where}: {str(error).removeprefix('graph: ')}") from error
+    return _with_options(topology, {**options, "mixing": mixing})
 
 
 def _bundled_files() -> dict[str, Path]:

@@ -57,6 +57,9 @@ REGISTRIES: Mapping[str, Registry[Any]] = {
 }
 """The registries in which a case may look up a user's code, by kind."""
 
+NUMBERED = "{} ({})"
+"""The pattern of an object's name, if another object has taken its own."""
+
 _GIVEN = "sweep-objects"  # the module of a metric that was passed as an object
 # Stored sweeps give the names of these metrics to objects, without a number.
 _CLASS_AVERAGES = "dfl_unlearn.evaluation.metrics.class_averages"
@@ -112,8 +115,8 @@ class ObjectTables:
             return _plain_value((kind,), value)
         if name or id(value) not in self._names:
             held = as_topology(value) if kind == "topology" else value
-            name = validate.strip_control_chars(name) or _display_name(value)
-            names = numbered(name, "{} ({})")
+            name = validate.strip_control_chars(name) or display_name(value)
+            names = numbered(name, NUMBERED)
             name = next(n for n in names if object_key(kind, n) not in self.objects)
             self.objects[object_key(kind, name)] = held
             self._names[id(value)] = value, name
@@ -218,7 +221,8 @@ def _changed_settings(value: Any) -> dict[str, Any]:
     return table
 
 
-def _display_name(held: Any) -> str:
+def display_name(held: Any) -> str:
+    """Return the name of a graph, of data or of a model that the user did not name."""
     if isinstance(held, FlatModel):
         recipe = held.recipe or {}
         held = recipe.get("use") or held.name_in_sweeps or next(held.modules())[1]

@@ -24,6 +24,7 @@ from dfl_unlearn.experiment import Experiment, read_experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs, inputs_of
+from dfl_unlearn.experiment.sweeps.object_options import differing_options
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep, case_name_of_config
 from dfl_unlearn.experiment.sweeps.released_names import (
     with_recorded_methods,
@@ -117,6 +118,8 @@ def serialize_plan(
     }
     if sweep.names:
         plan["names"] = dict(sweep.names)
+    if options := differing_options(sweep.objects):
+        plan["options"] = options
     if algorithms > VERSION_0_4:  # defaults can depend on the values of the axes
         plan["given"] = {k: x for k, x in sweep.tables.items() if k != "execution"}
     to_json(PLAN, plan)  # rejects non-JSON values before anything is written

@@ -49,6 +49,11 @@ class StatedValue(NamedTuple):
     value: Any
     name: str = ""
 
+    @property
+    def options(self) -> Mapping[str, Any]:
+        """The options that tell an object from others; ``use`` unless it has a name."""
+        return self.case.options.get(self.field, {})
+
 
 def stated_values(cases: Sequence[Case], axis: str) -> list[StatedValue]:
     """Return each case's value on an axis, as that of the axis's first field."""
@@ -58,7 +63,10 @@ def stated_values(cases: Sequence[Case], axis: str) -> list[StatedValue]:
 
 def resolved_settings(values: Sequence[StatedValue]) -> list[Settings]:
     """Return, for each value, what its case uses of the settings that any states."""
-    stated = [dict(_entries(one.value, one.field)) for one in values]
+    stated = [
+        dict(_entries(one.options, one.field)) | dict(_entries(one.value, one.field))
+        for one in values
+    ]
     paths = dict.fromkeys(path for own in stated for path in own)
     found = []
     for one, own in zip(values, stated, strict=True):

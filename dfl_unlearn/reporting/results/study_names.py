@@ -132,7 +132,10 @@ class StudyNames:
         value = dimension.value_in(cases)
         if dimension.path != f"{dimension.axis}.use":
             return value
-        name = self._name(dimension.axis, self._cases[cases[0]])
+        case = self._cases[cases[0]]
+        name = self._name(dimension.axis, case)
+        if not name and "use" in case.options.get(dimension.axis, ()):
+            name = self.setting(case)[dimension.axis]  # in place of a numbered object
         return ValueName.of(name, value) if name else value
 
     def _name(self, axis: str, case: Case) -> str:
@@ -182,7 +185,9 @@ def _value_names(
     kinds = {key: _kind(one, settings[key]) for key, one in distinct.items()}
     groups: dict[str, list[str]] = {}
     for key, one in distinct.items():
-        groups.setdefault(one.name if across_kinds else kinds[key], []).append(key)
+        is_named_object = bool(one.options) and "use" not in one.options
+        group = one.name if across_kinds and not is_named_object else kinds[key]
+        groups.setdefault(group, []).append(key)
     texts = {}
     for keys in groups.values():
         paths = _differing_paths([settings[key] for key in keys])
@@ -212,6 +217,8 @@ def _kind(one: StatedValue, settings: Settings) -> str:
     """Return the first words of a value's text; "" for a table without ``use``."""
     if one.name:
         return one.name
+    if "use" in one.options:
+        return validate.strip_control_chars(str(one.options["use"]))
     if isinstance(one.value, Mapping) and chooses_protocol(one.field):
         return protocol_label(one.value)
     return str(settings.get("", settings.get(".use", "")))

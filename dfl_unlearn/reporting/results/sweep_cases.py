@@ -8,7 +8,7 @@ once ``case.json``, which is written last, exists. Each failure is a line of
 import re
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -84,6 +84,8 @@ class Case:
         traceback: Where it crashed; "" if it did not, or none was recorded.
         noted: Its ``notes``, each with the request and protocol that it concerns.
         format: That of its ``case.json``.
+        options: By axis, the options in which its graph or data differ from others of
+            the sweep, if they were passed as objects.
     """
 
     name: str
@@ -100,6 +102,7 @@ class Case:
     traceback: str = ""
     noted: tuple[CaseNote, ...] = ()
     format: int = FORMAT
+    options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, repr=False)
 
     @property
     def notes(self) -> tuple[Note, ...]:
@@ -195,13 +198,13 @@ def without_ids(
             return {name: hidden(f"{key}.{name}", item) for name, item in value.items()}
         if not isinstance(value, list):
             return value
-        field = key.rpartition(".")[2]
+        last = key.rpartition(".")[2]
         items = value
-        if field == "edges":  # each is a list itself
+        if last == "edges":  # each is a list itself
             items = [end for edge in value if isinstance(edge, list) for end in edge]
         nested = any(isinstance(item, list | Mapping) for item in items)
-        is_identifying = field == "ids" or (
-            "forget" in key and field in ("nodes", "edges")
+        is_identifying = last == "ids" or (
+            "forget" in key and last in ("nodes", "edges")
         )
         if nested or not is_identifying:
             return [hidden(key, item) for item in value]
@@ -220,6 +223,11 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
     _check_counts(**{f"seeds[{k}]": seed for k, seed in enumerate(plan["seeds"])})
     validate.integer(algorithms=plan.get("algorithms", 1), at_least=1, at_most=RELEASE)
     validate.one_of(("exact", "leave_out"), influence=plan.get("influence", "exact"))
+    _check_type(dict, options=plan.get("options", {}))
+    for options in plan.get("options", {}).values():
+        _check_type(dict, options=options)
+        if any(isinstance(value, list | dict) for value in options.values()):
+            raise TypeError(f"options is {validate.safe_repr(options)}, not flat")
     names = set()
     for entry in plan["cases"]:
         _check_type(str, case=entry["case"])
@@ -273,8 +281,22 @@ def _load_case(
         point={axis: entry["point"][axis] for axis in plan["axes"]},
         seed=entry["seed"],
         folder=folder,
+        options=_object_options(plan, entry["point"]),
         **known,
     )
+
+
+def _object_options(
+    plan: Mapping[str, Any], point: Mapping[str, Any]
+) -> dict[str, Mapping[str, Any]]:
+    """Return the plan's options of the objects at a point, by axis."""
+    stored = plan.get("options", {})
+    keys = {
+        axis: f"{axis} {value.get('name')}"
+        for axis, value in point.items()
+        if isinstance(value, Mapping) and value.get("use") == "object"
+    }
+    return {axis: stored[key] for axis, key in keys.items() if key in stored}
 
 
 def _read_case(place: Path) -> dict[str, Any]:

@@ -119,7 +119,9 @@ def _varied_settings(
     for key in dict.fromkeys(key for own in settings.values() for key in own):
         path = stated[0].field + key if key else axis
         values = {case: own.get(key) for case, own in settings.items()}
-        is_own = path != _SIZE and (path == axis or path not in axes)
+        is_own = path not in (_SIZE, "data.peers") and (
+            path == axis or path not in axes
+        )
         if is_own and len(set(values.values())) > 1:
             yield axis, path, {case: x for case, x in values.items() if x is not None}
 
