@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,7 +41,7 @@ class Summary:
             retrained model (without a reference, the one that remembers most).
         worst_peer: Index of that peer.
         spread: Standard deviation over the peers after the request.
-        note: Why values are withheld, how influence was traced, or "".
+        note: That an attack lacks its reference, how influence was traced, or "".
         settings: The settings that distinguish this protocol and run from others of the
             same name in the table, or "".
         worst_name: Name of the worst peer, if the topology has names.
@@ -92,11 +92,14 @@ class Summary:
         )
 
 
-def summarize_rows(rows: Sequence[Mapping[str, Any]]) -> tuple[Summary, ...]:
+def summarize_rows(
+    rows: Sequence[Mapping[str, Any]], named: Collection[str] = ()
+) -> tuple[Summary, ...]:
     """Summarize each metric and set of every case, protocol and request, in order.
 
     Rows with different settings are kept apart. So are rows that differ only in their
-    value: the second such table is numbered (2).
+    value: the second such table is numbered (2). An attack without a retrained
+    reference has values only if it is among the metrics that the user ``named``.
     """
     short = {
         column: distinguishing_settings_by_group(
@@ -115,10 +118,12 @@ def summarize_rows(rows: Sequence[Mapping[str, Any]]) -> tuple[Summary, ...]:
             words.append(f"({seen[same]})")
         key = (" ".join(filter(None, words)), *(row[c] for c in _GROUP))
         groups.setdefault(key, []).append(row)
-    return tuple(_summarize_group(key, found) for key, found in groups.items())
+    return tuple(_summarize_group(key, found, named) for key, found in groups.items())
 
 
-def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Summary:
+def _summarize_group(
+    key: tuple[Any, ...], rows: list[Mapping[str, Any]], named: Collection[str]
+) -> Summary:
     settings, case, protocol, request, seed, metric, over, unit = key
     network = {
         r["world"]: _finite_or_none(r["value"]) for r in rows if r["peer"] == NETWORK
@@ -131,7 +136,8 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
             names[row["peer"]] = row.get("name", "")
     reference = network.get("reference")
     measured = any(value is not None for value in network.values())
-    withheld = metric.startswith(ATTACKS) and reference is None
+    lacks_reference = metric.startswith(ATTACKS) and reference is None
+    withheld = lacks_reference and metric not in named
     worst = None if withheld else _worst_peer(peers, metric, over, unit)
     after = list(peers["after"].values())
     modes = {row.get(INFLUENCE_MODE, "") for row in rows}
@@ -149,7 +155,7 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
         worst=None if worst is None else peers["after"][worst],
         worst_peer=worst,
         spread=float(np.std(after)) if after and not withheld else None,
-        note="no reference" if withheld and measured else describe_modes(modes),
+        note="no reference" if lacks_reference and measured else describe_modes(modes),
         settings=settings,
         worst_name="" if worst is None else names[worst],
     )

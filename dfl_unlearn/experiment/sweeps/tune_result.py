@@ -44,6 +44,7 @@ _BEST = {
     "retrained": "smallest distance from the retrained model's",
 }
 _SAME_GAP = 0.005
+_NOTHING = "(doing nothing)"
 _AT_THE_BUDGET = 0.7  # from this fraction of it, a larger count would hardly fit
 
 
@@ -115,6 +116,8 @@ class TuneResult:
             (fractions of retraining's gradients), ``claim``, ``eligible``, ``chosen``
             and ``reason``; then ``validation-accuracy``, ``signal-left``, and ``bytes``
             and ``simulated-time`` as fractions of retraining's, and ``guarantee``.
+            ``objective-before`` and ``validation-accuracy-before`` are the scores of
+            doing nothing.
         """
         import pandas as pd
 
@@ -138,6 +141,8 @@ class TuneResult:
                 "simulated-time": trial.time,
                 **({LOWER_BOUND: trial.time_is_lower_bound} if bounded else {}),
                 "guarantee": str(self._claim(search, trial)),
+                "objective-before": trial.untouched,
+                "validation-accuracy-before": trial.untouched_accuracy,
             }
             for search in self.searches
             for number, trial in enumerate(search.trials, 1)
@@ -159,7 +164,7 @@ class TuneResult:
         """
         from dfl_unlearn.reporting.plots.gap_against_cost import cost_figure
 
-        lines, untouched = {}, math.nan
+        lines = {}
         for search in self.searches:
             if search.comparable and not isinstance(search.trials[0].protocol, Retrain):
                 points = [
@@ -168,13 +173,11 @@ class TuneResult:
                 ]
                 higher = self.direction == "higher"
                 lines[search.name] = best_at_each_cost(points, higher=higher)
-                if not search.comparable[0].reason:
-                    untouched = search.comparable[0].untouched
         panel = CostPanel(
             title="Best trial within each budget, on validation samples",
             column=self.objective,
             lines=lines,
-            untouched=untouched,
+            untouched=self._complete.untouched if self._complete else math.nan,
             retrained=self.retrained,
             budgets=True,
         )
@@ -190,6 +193,25 @@ class TuneResult:
     def _repr_html_(self) -> h.Html:
         """Return the same as HTML, for notebooks."""
         return self._text_table().to_html()
+
+    @property
+    def _complete(self) -> TuningTrial | None:
+        """A trial with results in all settings, which has those of doing nothing."""
+        firsts = (search.comparable[0] for search in self.searches if search.comparable)
+        return next((trial for trial in firsts if not trial.reason), None)
+
+    @property
+    def _rule(self) -> str:
+        """The sentences that say how ``_choice`` decides."""
+        if not self.spares_accuracy:
+            return "Of trials that tie, the first is chosen."
+        rule = "Gaps within half a point of the best tie, and the cheapest is chosen."
+        if any(math.isfinite(t.left) for s in self.searches for t in s.trials):
+            rule += (
+                " A trial is passed over if another forgets as well and is over a point"
+                " more accurate."
+            )
+        return rule
 
     def _choice(self, search: ProtocolSearch) -> TuningTrial | None:
         """Return the best trial within the budget, and of equal ones the first."""
@@ -210,13 +232,18 @@ class TuneResult:
         return trial.guarantee
 
     def _text_table(self) -> TextTable:
-        def score(trial: TuningTrial) -> str:
-            return self.objective.format_value(trial.objective).removesuffix(" %")
+        def score(value: float) -> str:
+            return self.objective.format_value(value).removesuffix(" %")
 
         accuracies = (t.accuracy for search in self.searches for t in search.trials)
         scored = any(map(math.isfinite, accuracies))
         others = [kind for kind in cost_limits(self.max_cost) if kind != "gradients"]
         rows, chosen = [], {}
+        if (complete := self._complete) and math.isfinite(complete.untouched):
+            row = ["", "", *(score(complete.untouched), _percent(0)) * 2]
+            row += [_percent(complete.untouched_accuracy)] * 2 * scored
+            row += [_percent(0)] * (len(others) + 1)
+            rows.append([_NOTHING, *row, ""])
         for search in self.searches:
             if (trial := self._choice(search)) is None:
                 why = "over budget" if search.comparable else search.trials[0].reason
@@ -227,7 +254,8 @@ class TuneResult:
             given, tuned, preparation = (_percent(cost) for cost in costs)
             counts = map(str, (len(search.trials), len(search.within(self.max_cost))))
             guarantee = claim.with_epsilon(trial.epsilon)
-            row = [*counts, score(first), given, score(trial), tuned]
+            row = [*counts, score(first.objective), given]
+            row += [score(trial.objective), tuned]
             row += [_percent(first.accuracy), _percent(trial.accuracy)] * scored
             row += [
                 "≥ " * (kind == "time" and trial.time_is_lower_bound)
@@ -254,7 +282,7 @@ class TuneResult:
             caption=f"Costs are gradients relative to retrain. Scores are from "
             f"{counted(self.validation_samples, 'validation sample')} and the "
             f"seed{'s' * (len(self.record.seeds) > 1)} {seeds}; report a benchmark on "
-            "other seeds. The chosen values are:",
+            f"other seeds. {self._rule} The chosen values are:",
             legend=chosen,
             notes=self.notes,
             split_at=7,
@@ -269,6 +297,29 @@ class TuneResult:
             f"{100 * costs[kind]:{style}} %" + f" of the {kind}" * named
             for kind in cost_limits(self.max_cost)
         )
+
+    def _choice_notes(
+        self, search: ProtocolSearch, trial: TuningTrial
+    ) -> Iterator[str]:
+        """Yield which trials, or doing nothing, score better than the chosen one."""
+        sign = -1 if self.direction == "higher" else 1
+        text, metric = self.objective.format_value, self.objective.metric
+        eligible = search.within(self.max_cost)
+        best = min(eligible, key=lambda one: sign * one.objective)
+        if text(best.objective) != text(trial.objective):
+            number = next(k for k, one in enumerate(search.trials, 1) if one is best)
+            why = "it ties with the chosen one and costs more"
+            if any(other.beats(best) for other in eligible):
+                why = "another forgets as well and is more accurate"
+            yield (
+                f"{search.name}: trial {number} has the best {metric}, "
+                f"{text(best.objective)}, but {why}."
+            )
+        if sign * trial.objective > sign * trial.untouched:
+            yield (
+                f"{search.name}: doing nothing has a better {metric} than the chosen "
+                "trial."
+            )
 
     def _notes(self, search: ProtocolSearch) -> Iterator[str]:
         name, trial = search.name, self._choice(search)
@@ -310,6 +361,7 @@ class TuneResult:
                     f"{name}: {key}={value:g} is at the {edge} edge of its range, "
                     f"{_format_range(search.space[key])}; a wider one may be better."
                 )
+        yield from self._choice_notes(search, trial)
 
 
 def _percent(fraction: float) -> str:

@@ -69,6 +69,7 @@ class TuningTrial:
         left: How far a backdoor's or class's score exceeds retraining's, at least 0.
             For other requests it is NaN, unless the result is exact.
         time_is_lower_bound: As for an ``Outcome``, in any setting.
+        untouched_accuracy: The ``accuracy`` of the models before the request.
     """
 
     protocol: UnlearningProtocol
@@ -87,6 +88,7 @@ class TuningTrial:
     accuracy: float = math.nan
     left: float = math.nan
     time_is_lower_bound: bool = False
+    untouched_accuracy: float = math.nan
 
     @property
     def claim(self) -> str:
@@ -169,6 +171,9 @@ class TrialReader:
             time=max(self._relative(trial, "cost", "time") for trial in done),
             accuracy=fmean(t.scores["after"].get(KEPT, math.nan) for t in done),
             left=_mean_left(done),
+            untouched_accuracy=fmean(
+                t.scores.get("before", {}).get(KEPT, math.nan) for t in done
+            ),
         )
 
     def _of(self, protocol: UnlearningProtocol) -> list[StoredTrial]:

@@ -1,12 +1,15 @@
 """The notes below a table: which of its trials' notes are shown, and how.
 
 Each kind of note stands once for a method, or once for all methods that share its
-text. If it does not hold alike for all runs and settings, a sentence says where.
+text. If it does not hold alike for all runs and settings, a sentence says where. The
+variants of a protocol, which differ in their settings, are named together if it holds
+for all of them.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
@@ -58,12 +61,15 @@ def select_notes(settings: Mapping[str, Sequence[Row]]) -> tuple[Note, ...]:
             kind = note if note.kind in ("", MISSING) else note.kind
             found.setdefault((method, kind), {})[title] = note
     rows = [row for own in settings.values() for row in own]
-    methods_by_note: dict[Note, list[str]] = {}
-    for (method, _), by_title in found.items():
-        note = _with_settings(by_title, len(settings))
-        methods_by_note.setdefault(note, []).append(method)
+    own = [
+        (method, _with_settings(by_title, len(settings)))
+        for (method, _), by_title in found.items()
+    ]
+    subjects_by_note: dict[Note, dict[str, str]] = {}
+    for method, subject, note in _over_variants(own, rows):
+        subjects_by_note.setdefault(note, {})[method] = subject
     tried = {row.method for row in rows if row.world == "after" and row.runs}
-    named = (_with_names(*each, len(tried)) for each in methods_by_note.items())
+    named = (_with_names(*each, len(tried)) for each in subjects_by_note.items())
     ranks = {kind: rank for rank, kind in enumerate(_URGENT)}
     notes = [*_notes_on_metrics(rows), *named]
     notes.sort(key=lambda note: ranks.get(note.kind, len(ranks)))
@@ -210,11 +216,48 @@ def _with_settings(by_title: Mapping[str, Note], settings: int) -> Note:
     (title, note), *others = by_title.items()
     if _holds_for_all(list(by_title.values()), settings):
         return note
+    if len(by_title) == settings:
+        every = "both settings" if settings == 2 else f"all {settings:,} settings"
+        return _extended(note, f"This concerns {every}; the details are for {title}.")
     likewise = "; ".join(title for title, _ in others)
     if len(others) > _MOST_TITLES:
         likewise = counted(len(others), "more setting")
     likewise = likewise and f", and likewise {likewise}"
     return _extended(note, f"This concerns {title}{likewise}.")
+
+
+def _over_variants(
+    notes: Sequence[tuple[str, Note]], rows: Sequence[Row]
+) -> Iterator[tuple[str, str, Note]]:
+    """Yield method, subject and note; all variants with one note are one subject."""
+    subjects = {
+        row.method: f"every variant of {_protocol_of(row)}"
+        for row in rows
+        if row.world == "after" and not row.is_setting
+    }
+    variants = Counter(subjects.values())
+
+    def general(method: str, note: Note) -> tuple[str, Note]:
+        subject = subjects.get(method, method)
+        opening = _capitalized(subject) if note.startswith(method) else subject
+        text, short = (x.replace(method, opening, 1) for x in (note, note.short))
+        return subject, Note(text, note.kind, short)
+
+    holders = grouped((general(*each), each[0]) for each in notes)
+    for method, note in notes:
+        subject, shared = general(method, note)
+        if len(holders[subject, shared]) == variants[subject] > 1:
+            yield method, subject, shared
+        else:
+            yield method, method, note
+
+
+def _protocol_of(row: Row) -> str:
+    """Return the label with which a row's name begins, or else the user's name."""
+    if not row.attempts:
+        return row.method.partition(" ")[0]
+    label = row.attempts[0].label
+    return label if row.method.startswith(f"{label} ") else row.method
 
 
 def _holds_for_all(notes: Sequence[Note], places: int) -> bool:
@@ -223,15 +266,28 @@ def _holds_for_all(notes: Sequence[Note], places: int) -> bool:
 
 def _extended(note: Note, sentence: str) -> Note:
     """Insert a sentence between a note's finding and its advice."""
-    return Note.advising(note.kind, f"{note.short} {sentence}", note.advice)
+    return _advising(note, f"{note.short} {sentence}")
 
 
-def _with_names(note: Note, methods: Sequence[str], tried: int) -> Note:
-    """Name the methods of a note, unless it names them or concerns all."""
-    names = join_names(methods)
-    if len(methods) == tried > 1 or names.lower() in note.lower():
+def _advising(note: Note, finding: str) -> Note:
+    """Return a note with another finding, and its advice if it has any."""
+    return Note(f"{finding} {note.advice}".rstrip(), note.kind, finding)
+
+
+def _with_names(note: Note, subjects: Mapping[str, str], tried: int) -> Note:
+    """Name the subject of each of a note's methods, unless it does or concerns all."""
+    # Single methods come first, so that they are not read as further protocols.
+    ordered = sorted(subjects, key=lambda method: subjects[method] != method)
+    names = join_names([*dict.fromkeys(subjects[method] for method in ordered)])
+    if len(subjects) == tried > 1 or names.lower() in note.lower():
         return note
-    return Note.advising(note.kind, f"{names}: {note.short}", note.advice)
+    if subjects[ordered[0]] != ordered[0]:
+        names = _capitalized(names)
+    return _advising(note, f"{names}: {note.short}")
+
+
+def _capitalized(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def _shortened(notes: Iterable[Note]) -> Iterator[Note]:

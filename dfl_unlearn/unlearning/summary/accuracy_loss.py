@@ -27,6 +27,7 @@ from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import format_score
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.recovery_curve import (
     MOST_PEERS,
     RecoveryProbe,
@@ -273,8 +274,22 @@ class _LossCheck:
             f"{format_score(run, drop.after)}{subset}"
         )
 
+    @property
+    def _raises_the_rate(self) -> bool:
+        """Whether ``fine-tune`` begins above the final learning rate of training."""
+        protocol, config = self._outcome.protocol, self._run.config
+        if not isinstance(protocol, FineTune) or protocol.learning_rate == "last":
+            return False
+        first = protocol.learning_rate
+        if isinstance(first, str):
+            first = config.local.rate(config.local.warmup, config.rounds)
+        return first > config.local.rate(self._run.state.round, config.rounds)
+
     def _remedy(self, *, averaged: bool = False) -> str:
         retrain = "use 'retrain'" + (" and average its models" if averaged else "")
+        if self._raises_the_rate:
+            keep = 'set learning_rate="last", which keeps the final rate of training'
+            retrain = f"{keep} but forgets less, or {retrain}"
         if self._retrained is not None:
             return f"{retrain}, which scores better"
         return (
