@@ -14,7 +14,7 @@ from tempfile import mkdtemp
 
 from transformers import pipeline
 
-from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, compare, simulate
+from dfl_unlearn import ForgetRequest, LocalSteps, compare, simulate
 from dfl_unlearn.language import LoraModel, load_network, peers_of, read_texts
 
 # %%
@@ -41,7 +41,7 @@ network, encoder = load_network("HuggingFaceTB/SmolLM2-135M-Instruct")
 model = LoraModel(network, replace(encoder, system=""), read_texts(file))
 data = peers_of(model, [[0, 1], [2, 3], [4, 5], [6, 7]])
 local = LocalSteps(optimizer="adam", learning_rate=3e-3)
-run = simulate("ring", data, model, SimulationConfig(rounds=28, local=local))
+run = simulate("ring", data, model, rounds=28, local=local)
 
 # %%
 # Alda withdraws. The table shows which facts the peers still give.

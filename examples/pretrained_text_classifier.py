@@ -17,7 +17,6 @@ from dfl_unlearn import (
     ForgetRequest,
     LocalSteps,
     PeerData,
-    SimulationConfig,
     simulate,
     unlearn,
 )
@@ -94,9 +93,7 @@ def report(name, module):
 
 report("untrained", model)
 local = LocalSteps(optimizer="adam", learning_rate=0.002, batch_size=4, steps=2)
-run = simulate(
-    "ring", data, model, SimulationConfig(rounds=20, local=local, evaluate_every=0)
-)
+run = simulate("ring", data, model, rounds=20, local=local, evaluate_every=0)
 report("trained", run.module(0))
 
 # %%

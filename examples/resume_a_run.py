@@ -11,7 +11,6 @@ from tempfile import mkdtemp
 from dfl_unlearn import (
     ExecutionConfig,
     PeerData,
-    SimulationConfig,
     load_run,
     plot,
     resume,
@@ -26,14 +25,13 @@ class PowerCut:
 
 
 data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
-config = SimulationConfig(rounds=100)
 folder = mkdtemp(prefix="run-", dir=".")  # any new or empty folder
 try:
     simulate(
         "ring",
         data,
         "logistic",
-        config,
+        rounds=100,
         folder=folder,
         execution=ExecutionConfig(checkpoint_every=20),  # by default every 30 seconds
         callbacks=[PowerCut()],
@@ -46,7 +44,7 @@ except RuntimeError as error:
 # stored in the folder, so pass them again as ``data=`` and ``model=``.
 
 resumed = resume(folder)
-unbroken = simulate("ring", data, "logistic", config)
+unbroken = simulate("ring", data, "logistic", rounds=100)
 print("bitwise identical:", resumed.digest == unbroken.digest)
 
 # %%

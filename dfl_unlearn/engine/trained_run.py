@@ -38,7 +38,7 @@ from dfl_unlearn.data.subsampled_test_set import (
 )
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.callbacks import Callback
-from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.events.communication_cost import (
     Traffic,
     plan_rounds_from,
@@ -1056,7 +1056,8 @@ def _remedy_if_still_improving(run: TrainedRun) -> str:
         return ""
     if not was_still_improving(run):
         return ""
-    if has_default_steps(run.config, run.data, run.model):
+    is_unset = run.config.local == LocalSteps() and not run.config.trusted
+    if not is_unset or has_default_steps(run.config, run.data, run.model):
         return "try more rounds"
     return "try more rounds, or the default training (keywords in place of a config)"
 

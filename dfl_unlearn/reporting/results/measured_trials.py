@@ -125,8 +125,8 @@ def _unconverged_note(run: TrainedRun, sign: str) -> Note:
     remedy = f"train for more than {run.config.rounds:,} rounds"
     if not has_default_steps(run.config, run.data, run.model):
         remedy = (
-            "train for more rounds, with the default training: give keywords in place "
-            "of a config or, in an experiment, training.converge = true"
+            "train for more rounds, with the default training: leave out config and "
+            "local or, in an experiment, set training.converge = true"
         )
     return Note.advising(
         UNCONVERGED,
