@@ -78,6 +78,7 @@ BACK_REFERENCES = {
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
     ("engine.trained_run", "engine.training.convergence_warnings"),  # str(run)
+    ("engine.trained_run", "engine.training.learning_check"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
     # For graph methods and graph requests only:
     ("unlearning.protocols.at_peer.protocol", "graph.at_peer"),

@@ -919,9 +919,11 @@ def continuation_config(run: TrainedRun) -> SimulationConfig:
 def summarize_run(run: TrainedRun) -> dict[str, str]:
     """Return one line of sanitized text per part of a run, without running its model.
 
-    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``privacy``,
-    ``faults``, ``joined``, ``forgotten`` and ``folder`` where they apply.
+    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``warning``,
+    ``privacy``, ``faults``, ``joined``, ``forgotten`` and ``folder`` where they apply.
     """
+    from dfl_unlearn.engine.training.learning_check import not_learned_note
+
     network, data = run.topology, run.data
     named = partial(naming.format_peer, network.labels)
     links = "directed edges" if network.directed else "edges"
@@ -959,6 +961,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
     if remedy := _remedy_if_still_improving(run):
         trend = "improving" if run.score in ("mse", "loss") else "rising"
         facts["training"] += f"; still {trend}, so {remedy}"
+    if note := not_learned_note(run):
+        facts["warning"] = note
     if (privacy := run.privacy) is not None:
         facts["privacy"] = (
             f"each {'retained ' * bool(run.carried_out)}sample: {privacy}"

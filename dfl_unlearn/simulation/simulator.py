@@ -50,6 +50,7 @@ from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.engine.training.curvature_statistics import check_statistics_storable
 from dfl_unlearn.engine.training.defaults import default_training, input_warnings
 from dfl_unlearn.engine.training.kernel_timing import with_fastest_kernel
+from dfl_unlearn.engine.training.learning_check import warn_if_not_learned
 from dfl_unlearn.engine.training.loop import (
     TrainingPlan,
     continue_training,
@@ -246,6 +247,7 @@ def resume(
         plan = run.training_plan(execution)
         plan.check_memory(stored=True)
         finished = train_in_folder(run, plan, callbacks)
+    warn_if_not_learned(finished)
     notify_callbacks(callbacks, "on_end", finished)
     return finished
 
@@ -396,6 +398,7 @@ def run_training(
         with kept.locked():
             begun = create_resumable_run(kept, plan)
             run = train_in_folder(begun, plan, callbacks, fresh=True, start=best)
+    warn_if_not_learned(run)
     notify_callbacks(callbacks, "on_end", run)
     return run
 

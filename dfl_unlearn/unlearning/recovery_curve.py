@@ -24,6 +24,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.scored_backdoor import with_scored_backdoor
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
@@ -177,7 +178,8 @@ class RecoveryProbe:
     @cached_property
     def _joined(self) -> tuple[TensorBatch, NDArray[np.int64]]:
         """All samples and their series, so that one pass serves all."""
-        triggered = triggered_samples(self._data, self._size // 2)
+        scored = with_scored_backdoor(self._data, self.forgotten)
+        triggered = triggered_samples(scored, self._size // 2)
         sets = enumerate((self.test, self._forget, triggered))
         batches = {k: batch for k, batch in sets if batch is not None and len(batch)}
         inputs = [batch.inputs for batch in batches.values()]

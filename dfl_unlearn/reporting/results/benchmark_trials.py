@@ -12,6 +12,7 @@ from dfl_unlearn.data.request_description import describe_arrival
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import TRAINING
+from dfl_unlearn.reporting.results.corrected_results import with_correction_notes
 from dfl_unlearn.reporting.results.influence_notes import (
     joined_modes,
 )
@@ -85,7 +86,8 @@ def read_trials(view: SweepView, names: StudyNames) -> Iterator[StoredTrial]:
                     method = dict(own).get(name, name) + one.method[len(name) :]
                     mode = modes.get((case.name, one.request_id), "")
                     one = replace(one, method=method, influence_mode=mode)
-                    yield _with_notes(one, view.attempts[case.name])
+                    one = _with_notes(one, view.attempts[case.name])
+                    yield with_correction_notes(one, case.folder, one.record)
             continue
         kind, _, message = case.error.partition(": ")
         crashed = bool(case.traceback or (case.error and not is_deliberate(kind)))

@@ -5,9 +5,11 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.data.scored_backdoor import ambiguous_backdoor_note
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import is_score_clearly_better
 from dfl_unlearn.engine.training.defaults import has_default_steps
+from dfl_unlearn.engine.training.learning_check import not_learned_note
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
@@ -74,6 +76,8 @@ def measured_trials(
 
 def notes_to_store(view: ResultsView) -> Iterator[CaseNote]:
     """Yield the notes of a sweep's case that its folder could not give otherwise."""
+    if not view.outcomes and (not_learned := not_learned_note(view.run)):
+        yield CaseNote(not_learned)
     if not view.outcomes and view.convergence_warning:
         yield CaseNote(_unconverged_note(view.run, view.convergence_warning))
     places = Counter[str]()
@@ -103,6 +107,10 @@ def _setting_notes(
 ) -> Iterator[Note]:
     """Yield the notes on an outcome's request, given all protocols' scores for it."""
     run, request, scores = view.run, outcome.request, next(iter(rivals.values()))
+    if not_learned := not_learned_note(run):
+        yield not_learned
+    if ambiguous := ambiguous_backdoor_note(run.data, request.mask(run.data)):
+        yield ambiguous
     if request.about_graph:
         yield _ORIGINAL_GRAPH
     if privacy := run.privacy:

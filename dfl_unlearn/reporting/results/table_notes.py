@@ -13,6 +13,7 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
+from dfl_unlearn.engine.training.learning_check import NOT_LEARNED
 from dfl_unlearn.evaluation.training_scores import EPSILON, PRIVACY_NOTE
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED
 from dfl_unlearn.reporting.results.comparison_rows import (
@@ -46,7 +47,7 @@ TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE, PLANTED_WORD)
 """The kinds among ``Outcome.notes`` that stand below a table."""
 PREPARATION = "preparation"
 _REFUTED = "refuted"
-_URGENT = (_REFUTED, UNCONVERGED, WEAK_FORGETTING, AT_OWNER, LOST_ACCURACY)
+_URGENT = (_REFUTED, NOT_LEARNED, UNCONVERGED, WEAK_FORGETTING, AT_OWNER, LOST_ACCURACY)
 """The kinds that come first, in this order."""
 _MOST_OF_A_KIND = 20
 _MOST_TITLES = 3
