@@ -328,6 +328,7 @@ def _evaluate_view(
             *protocol_notes(outcome.label, outcome, scores),
             *setting_notes(outcome, scores),
         ),
+        needed,
     )
 
 

@@ -64,7 +64,8 @@ def evaluate_run(
     scores = evaluate(unchanged, named, "before", tell=tell, optional=optional)
     label = {"protocol": TRAINING, "world": "after", "settings": ""}
     label["request"] = request.request_id if request else ""
-    return ResultsTable(rows=tuple({**row, **label} for row in scores.rows))
+    rows = tuple({**row, **label} for row in scores.rows)
+    return ResultsTable(rows=rows, named=scores.named)
 
 
 def _why_not(name: str, *, has_request: bool) -> str:

@@ -80,11 +80,15 @@ class ResultsTable:
             refuted by the remaining influence. They are printed first.
         notes: The limits of a remaining influence that ``evaluate`` has measured. They
             are printed last.
+        named: The metrics that ``evaluate`` was asked for by name.
     """
 
     rows: tuple[Mapping[str, Any], ...] = ()
     refutations: tuple[str, ...] = field(default=(), metadata={"derived": True})
     notes: tuple[str, ...] = field(default=(), metadata={"derived": True})
+    named: frozenset[str] = field(
+        default=frozenset(), compare=False, metadata={"derived": True}
+    )
 
     def __post_init__(self) -> None:
         """Validate every row and convert its values to built-in types."""
@@ -118,9 +122,10 @@ class ResultsTable:
         rows: Iterable[Mapping[str, Any]],
         refutations: tuple[str, ...] = (),
         notes: tuple[str, ...] = (),
+        named: Iterable[str] = (),
     ) -> "ResultsTable":
         """Build a table from rows that are already validated."""
-        table = cls(refutations=refutations, notes=notes)
+        table = cls(refutations=refutations, notes=notes, named=frozenset(named))
         object.__setattr__(table, "rows", tuple(rows))
         return table
 
@@ -132,15 +137,16 @@ class ResultsTable:
         parts = list(tables.values() if isinstance(tables, Mapping) else tables)
         refuted = tuple(text for table in parts for text in table.refutations)
         notes = tuple(dict.fromkeys(note for table in parts for note in table.notes))
+        named = frozenset(name for table in parts for name in table.named)
         if not isinstance(tables, Mapping):
             rows = (dict(row) for table in parts for row in table.rows)
-            return cls._from_validated(rows, refuted, notes)
-        named = (
+            return cls._from_validated(rows, refuted, notes, named)
+        cases = (
             {**row, "case": name}
             for name, table in tables.items()
             for row in table.rows
         )
-        return cls(rows=tuple(named), refutations=refuted, notes=notes)
+        return cls(rows=tuple(cases), refutations=refuted, notes=notes, named=named)
 
     def __len__(self) -> int:
         """Number of rows."""
@@ -204,7 +210,9 @@ class ResultsTable:
         rows: Sequence[Mapping[str, Any]] = self.rows
         for column, values in wanted.items():
             rows = [row for row in rows if row.get(column, "") in values]
-        return self._from_validated(map(dict, rows), self.refutations, self.notes)
+        return self._from_validated(
+            map(dict, rows), self.refutations, self.notes, self.named
+        )
 
     def pivot(
         self, index: str | Sequence[str], columns: str | Sequence[str]
@@ -263,10 +271,10 @@ class ResultsTable:
         """Summarize each metric and set of every case, protocol and request.
 
         Values of a membership inference attack are withheld if the retrained reference
-        has none. Rows of different settings or runs are never combined. Summaries are
-        in order of first appearance.
+        has none, unless it is ``named``. Rows of different settings or runs are never
+        combined. Summaries are in order of first appearance.
         """
-        return summarize_rows(self.rows)
+        return summarize_rows(self.rows, self.named)
 
     def __repr__(self) -> str:
         """Return the number of rows; ``str`` gives their summary."""

@@ -134,3 +134,16 @@ def test_a_fine_tune_that_loses_accuracy_names_the_rate_that_does_not():
     (note,) = losses("fine-tune")
     assert 'set learning_rate="last"' in note
     assert not losses(dfl.FineTune(learning_rate="last"))
+
+
+def test_a_named_attack_is_printed_without_a_reference_and_says_so():
+    run = dfl.simulate("ring", dfl.PeerData.load("digits", peers=4), "mlp", rounds=3)
+    outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(1), "fine-tune")
+    of_run = dfl.evaluate(outcome.as_run(), "mia-loss-auc", request=outcome.request)
+    named = dfl.evaluate(outcome, "mia-loss-auc")
+    value = named.filter(world="after", peer=-1).rows[0]["value"]
+    for table in of_run, named.filter(peer=-1), type(named).concat({"a": named}):
+        assert f"{value:.4f}" in str(table)
+        assert "no reference" in str(table)
+    unnamed = dfl.evaluate(outcome).filter(metric="mia-loss-auc")
+    assert f"{value:.4f}" not in str(unnamed)
