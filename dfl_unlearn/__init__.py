@@ -134,6 +134,8 @@ _TOPICS = {
         "PaperFigure": "dfl_unlearn.reporting.plots.paper.figure",
         "animate": "dfl_unlearn.reporting.plots.influence_animation",
         "influence": "dfl_unlearn.tracing.peer_influence",
+        "rank_peers": "dfl_unlearn.tracing.peer_ranking",
+        "PeerRanking": "dfl_unlearn.tracing.peer_ranking",
         "Reach": "dfl_unlearn.tracing.reach_time_summary",
         "save_figures": "dfl_unlearn.reporting.plots",
         "ResultsView": "dfl_unlearn.reporting.results.run_view",
@@ -297,6 +299,8 @@ __all__ = [  # noqa: RUF022
     "PaperFigure",
     "animate",
     "influence",
+    "rank_peers",
+    "PeerRanking",
     "Reach",
     "save_figures",
     "ResultsView",
@@ -447,6 +451,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.topology.time_varying.mobility import Mobility
     from dfl_unlearn.tracing.pairwise_privacy import pairwise_epsilon
     from dfl_unlearn.tracing.peer_influence import influence
+    from dfl_unlearn.tracing.peer_ranking import PeerRanking, rank_peers
     from dfl_unlearn.tracing.reach_time_summary import Reach
     from dfl_unlearn.unlearning.apply import unlearn
     from dfl_unlearn.unlearning.context import ProtocolContext

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn.data.stratified_samples import evenly_spaced
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName
 from dfl_unlearn.language.metrics import Array, greedy_answers, truth_ratios
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.text_records import QAPair
-from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
 
 MOST_RETAINED = 64
 """Maximum number of retained questions that are asked; more are subsampled evenly."""

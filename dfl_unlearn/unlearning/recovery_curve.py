@@ -25,6 +25,15 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.scored_backdoor import with_scored_backdoor
+from dfl_unlearn.data.stratified_samples import (
+    evenly_spaced as evenly_spaced,
+)
+from dfl_unlearn.data.stratified_samples import (
+    stratified as stratified,
+)
+from dfl_unlearn.data.stratified_samples import (
+    triggered_samples as triggered_samples,
+)
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
@@ -328,40 +337,6 @@ def recovery_by_round(
     observer = observer_of_rounds(run.model, data, start)
     with observing_rounds(None):
         yield (lambda state: None) if observer is None else observer.after_round
-
-
-def triggered_samples(data: PeerData, most: int) -> TensorBatch | None:
-    """Return triggered test samples of other classes, labelled as the target."""
-    backdoor, ready = data.backdoor, data.triggered
-    if backdoor is None:
-        return None
-    test = data.test if ready is None else ready
-    some = stratified(test, test.labels.numpy() != backdoor.target, most)
-    if not len(some):
-        return None
-    inputs = backdoor.trigger.apply(some.inputs) if ready is None else some.inputs
-    return TensorBatch(inputs, torch.full_like(some.labels, backdoor.target))
-
-
-def stratified(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> TensorBatch:
-    """Return at most ``most`` of the marked samples, evenly spaced by label."""
-    index = stratified_index(batch, among, most)
-    return TensorBatch(batch.inputs[index], batch.labels[index])
-
-
-def stratified_index(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> Tensor:
-    """Return the indices of the samples of ``stratified``."""
-    index = torch.from_numpy(np.flatnonzero(among))
-    if batch.labels.ndim == 1:
-        index = index[batch.labels[index].argsort(stable=True)]
-    return evenly_spaced(index, most)
-
-
-def evenly_spaced(index: Tensor, most: int) -> Tensor:
-    """Return at most ``most`` evenly spaced entries."""
-    return (
-        index if len(index) <= most else index[torch.arange(most) * len(index) // most]
-    )
 
 
 def _classifies(run: TrainedRun) -> bool:

@@ -5,6 +5,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import index
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from matplotlib.figure import Figure
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.requests import draw_requests
 from dfl_unlearn.reporting.plots.spent_epsilon import draw_epsilon
@@ -38,6 +40,7 @@ from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.peer_ranking import PeerRanking
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
@@ -51,6 +54,7 @@ _USES = {
     "pairwise-epsilon": ("peer", "mode"),
     "dilution": ("peer", "protocols"),
     "pictures": ("peer", "protocols"),
+    "ranking": ("positions",),
 }
 _OTHERS_USE = ("protocols",)
 APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
@@ -169,6 +173,15 @@ def resolve_drawing_function(
     if protocols is not None:
         protocols = [protocols] if isinstance(protocols, str) else protocols
         validate.of_type((list, tuple), why="e.g. ['retrain']", protocols=protocols)
+    if isinstance(source, PeerRanking):
+        validate.one_of(("ranking",), name=name or "ranking")
+        _warn_if_unused("ranking", peer=peer, mode=mode, protocols=protocols)
+        topology = source.run.topology
+        if positions is not None:
+            topology = topology.with_positions(positions)
+        entry_of_ranking = partial(draw_ranking, topology)
+        _check_options(entry_of_ranking, "ranking", options)
+        return partial(entry_of_ranking, source)
     draw = _OF_SEVERAL_RUNS.get(name or "accuracy-bytes")
     if draw is not None and (runs := _as_labelled_runs(source)) is not None:
         refuse("for several runs", "give fewer runs", protocols=protocols, mode=mode)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.unlearning.recovery_curve import stratified, stratified_index
+from dfl_unlearn.data.stratified_samples import stratified, stratified_index
 
 _NEIGHBOURS = 5
 _MOST_SAMPLES = 2048  # of each set

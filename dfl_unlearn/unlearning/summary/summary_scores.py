@@ -6,6 +6,7 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
+from dfl_unlearn.data.stratified_samples import evenly_spaced
 from dfl_unlearn.data.subsampled_test_set import LEAST_ROWS, num_test_samples_used
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import personalized_params
@@ -19,7 +20,6 @@ from dfl_unlearn.engine.trained_run import (
 )
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
 
 _MOST_WORK = 2_000_000_000  # peers * test samples * parameters
 _LEAST_PEERS, _LEAST_SAMPLES = 4, 128

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from dfl_unlearn.data.stratified_samples import stratified
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.cost import FORWARD_COST
-from dfl_unlearn.unlearning.recovery_curve import stratified
 
 SUGGESTED_TARGET = 0.03
 _FACTORS = (1, 1.5, 2, 3, 4, 6, 8, 12, 16)
