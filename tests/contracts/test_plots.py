@@ -2,10 +2,12 @@
 
 import numpy as np
 import pytest
+from dated_requests import KINDS, TUNING, trained
 from generators import generator_outcome
 from matplotlib.figure import Figure
 from results.handmade import made_outcome, made_run, three_outcomes
 
+from dfl_unlearn import unlearn
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.plots.paper.figure import render
@@ -24,9 +26,17 @@ VIEWS = {
 }
 
 
+OWN_VIEWS = {"pictures": "generator", "influence-course": "trained"}
+"""The plots that made-up outcomes do not suffice for."""
+
+
+def trained_outcome():
+    return unlearn(trained(), KINDS["peer"], TUNING)
+
+
 @pytest.fixture(scope="module")
 def views():
-    makers = VIEWS | {"generator": generator_outcome}
+    makers = VIEWS | {"generator": generator_outcome, "trained": trained_outcome}
     return {name: ResultsView.of(make()) for name, make in makers.items()}
 
 
@@ -46,7 +56,7 @@ def contents(view):
 @pytest.mark.parametrize("view_name", VIEWS)
 @pytest.mark.parametrize("name", plots.names())
 def test_a_plot_fills_its_figure_and_leaves_the_view_as_it_was(name, view_name, views):
-    view = views["generator" if name == "pictures" else view_name]
+    view = views[OWN_VIEWS.get(name, view_name)]
     before = contents(view)
     figure = draw(name, view)
     assert any(axes.has_data() or axes.texts for axes in figure.axes), "empty figure"
@@ -58,8 +68,8 @@ def test_a_plot_fills_its_figure_and_leaves_the_view_as_it_was(name, view_name, 
 @pytest.mark.long
 @pytest.mark.parametrize("name", plots.names())
 def test_a_plot_takes_any_figure_and_draws_the_same_again(name, views):
-    if name == "pictures":
-        views = dict.fromkeys(views, views["generator"])
+    if name in OWN_VIEWS:
+        views = dict.fromkeys(views, views[OWN_VIEWS[name]])
     plots.get(name)(views["twelve peers"], Figure())
     first, again = (render(draw(name, views["two peers"])) for _ in range(2))
     assert first == again

@@ -140,3 +140,23 @@ def test_the_headline_and_the_default_picture_use_a_measured_influence():
     assert result.headline.endswith(finding)
     assert set(dfl.plot(result, "unlearning").frame()["metric"]) == {INFLUENCE}
     assert "influence" not in dfl.compare(trained(), PEER, protocols).headline
+
+
+@pytest.mark.long
+def test_comparisons_and_stored_studies_have_the_notes(tmp_path):
+    protocol, expected = Scaling(factor=0.3), {"smaller-weights", "twin-limits"}
+    result = dfl.compare(trained(), PEER, [protocol], metrics=INFLUENCE)
+    assert expected <= set(kinds(result))
+    assert "shrinks the weights" in dfl.plot(result, "influence-course").caption
+    study = dfl.benchmark(
+        "ring",
+        DATA,
+        request=PEER,
+        protocols=[protocol, Scaling(amplified=0.5)],
+        config=trained().config,
+        metrics=INFLUENCE,
+        seeds=[0],
+        folder=tmp_path / "study",
+        jobs=1,
+    )
+    assert {*expected, FLOOR} <= set(kinds(study))

@@ -1,5 +1,7 @@
 """The twin of an outcome, and the checks that nothing but the forget set differs."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 from dfl_unlearn._core.progress import phase
@@ -46,25 +48,55 @@ def twin_outcome(outcome: Outcome) -> Outcome:
         UnsupportedRequestError: If training or the protocol cannot be repeated.
     """
     run = outcome.run
-    _check_data(outcome)
-    _check_events(run)
-    _check_noise(outcome)
+    check_has_twin(outcome)
     replacements = Replacements.draw(run, outcome.request)
-    try:
+    with refusing_failed_twin(outcome):
         twin = in_place_of(run, _trained_twin(run, replacements))
         with phase("twin"):
             arrived = run_at_arrival(twin, outcome.request)
-            repeated = trained_to_end(
-                repeat_on_twin(outcome, arrived, replacements), twin
-            )
+            early = repeat_on_twin(outcome, arrived, replacements)
+            repeated = trained_to_end(early, twin)
+    if _is_in_doubt(outcome, repeated):
+        _check_protocol_repeats(outcome)
+    return repeated
+
+
+def check_has_twin(outcome: Outcome) -> None:
+    """Reject an outcome that has no twin, as far as that is known without training."""
+    _check_data(outcome)
+    _check_events(outcome.run)
+    _check_noise(outcome)
+
+
+@contextmanager
+def refusing_failed_twin(outcome: Outcome) -> Iterator[None]:
+    """Turn the failure of an outcome's twin into a refusal of the measurement."""
+    try:
+        yield
     except (NumericalError, RefusedError) as error:
         raise _refusal(
             "a twin that completes training and the request",
             f"one that failed with {outcome.label} ({error})",
         ) from error
-    if _is_in_doubt(outcome, repeated):
-        _check_protocol_repeats(outcome)
-    return repeated
+
+
+def unrepeatable_training() -> UnsupportedRequestError:
+    """Return the refusal of a run whose training gave other models when repeated."""
+    return _refusal(
+        "training that can be repeated bitwise",
+        "other models from the same samples and seed",
+        "train the run again on this machine, and let your own code draw only "
+        "from the run's random streams",
+    )
+
+
+def unrepeatable_protocol(outcome: Outcome) -> UnsupportedRequestError:
+    """Return the refusal of a protocol that gave other models when repeated."""
+    return _refusal(
+        "a protocol that can be repeated bitwise",
+        f"other models from {outcome.label} on the same run",
+        "unlearn again on this machine, and draw only from the protocol's rng",
+    )
 
 
 def _trained_twin(run: TrainedRun, replacements: Replacements) -> TrainedRun:
@@ -76,12 +108,7 @@ def _trained_twin(run: TrainedRun, replacements: Replacements) -> TrainedRun:
                 return replace(twin, data=data)
         elif reproduces_training(run):
             return repeat_training(run, data, "training the twin")
-        raise _refusal(
-            "training that can be repeated bitwise",
-            "other models from the same samples and seed",
-            "train the run again on this machine, and let your own code draw only "
-            "from the run's random streams",
-        )
+        raise unrepeatable_training()
 
     # Each case of a sweep has its own copy of the run, so the key is its contents.
     key = (
@@ -179,11 +206,7 @@ def _check_protocol_repeats(outcome: Outcome) -> None:
             repeat_protocol(outcome, given_run(outcome)), outcome.run
         )
     if not again.state.params.equal(outcome.state.params):
-        raise _refusal(
-            "a protocol that can be repeated bitwise",
-            f"other models from {outcome.label} on the same run",
-            "unlearn again on this machine, and draw only from the protocol's rng",
-        )
+        raise unrepeatable_protocol(outcome)
 
 
 def _refusal(needs: str, got: str, remedy: str = _COMPARE) -> UnsupportedRequestError:

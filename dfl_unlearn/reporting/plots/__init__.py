@@ -79,7 +79,8 @@ def plot(
     attribute ``pos``, or ``x`` and ``y``, or ``longitude`` and ``latitude``. With
     ``ax``, the figure has neither ``caption`` nor ``frame()``.
 
-    The default ``metric`` of ``unlearning`` depends on what was forgotten:
+    The default ``metric`` of ``unlearning`` is the remaining influence if that was
+    measured. Otherwise it depends on what was forgotten:
 
     - ``attack-success`` for samples with a backdoor;
     - ``test-accuracy-gone`` for a whole class;
@@ -91,7 +92,8 @@ def plot(
 
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
-            the folder of a run or sweep, or the result of ``influence``.
+            the folder of a run or sweep, or the result of ``influence`` or
+            ``rank_peers``.
             ``accuracy``, ``accuracy-bytes``, ``epsilon`` and ``requests`` also accept
             several runs or run folders, as a list or a dictionary by label. So does
             ``topology``, also with traces; it draws them in the same rounds and on one
@@ -101,7 +103,8 @@ def plot(
             ``accuracy-bytes``, ``methods``, ``dilution``, ``epsilon``,
             ``pairwise-epsilon``,
             ``requests``, ``unlearning`` (each peer's ``metric`` before and after each
-            protocol), ``pictures`` (of an image generator), or a custom plot.
+            protocol), ``influence-course`` (the distance to the twin in every round),
+            ``pictures`` (of an image generator), or a custom plot.
             For a sweep: ``comparison``, ``recovery``, ``lines``, ``heat``,
             ``gap-cost``, ``privacy-utility`` or ``front-against-gap``. None selects a
             default.
@@ -199,7 +202,8 @@ def save_figures(
     Args:
         view: The results to draw.
         folder: Output folder; created if missing.
-        names: Registered names; ``"all"`` skips plots whose input is missing.
+        names: Registered names; ``"all"`` skips plots whose input is missing, and
+            ``influence-course``, which trains several times.
         formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
 
     Returns:
@@ -243,7 +247,10 @@ def save_figures(
         return [(folder / f"{name}.{kind}", render(figure, kind)) for kind in formats]
 
     written = []
-    chosen = list(plots.names() if names == "all" else names)
+    chosen = list(names)
+    if names == "all":
+        costly = plots.built_in_name("influence-course")
+        chosen = [name for name in plots.names() if name != costly]
     later = chosen[(len(chosen) + 1) // 2 :]
     with computed_ahead(lambda: {name: files_of(name) for name in later}) as ahead:
         for name in counted(chosen, "drawing", "figures"):

@@ -15,9 +15,11 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file, writing
 from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.refutation import PARAMETER_DISTANCE, REMAINING_INFLUENCE
 from dfl_unlearn.reporting.inline_display import DisplayedPath
 from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.plots.influence import trace_title
+from dfl_unlearn.reporting.plots.influence_course_film import CourseFilm
 from dfl_unlearn.reporting.plots.paper import video
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_topology_with_influence,
@@ -43,6 +45,7 @@ from dfl_unlearn.reporting.plots.topology import (
     rows_for_rounds,
 )
 from dfl_unlearn.reporting.plots.unlearning import MetricScale, draw_peer_panels
+from dfl_unlearn.reporting.results.figure_data.influence_course import CourseOfInfluence
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
     panels_by_round,
     unlearning_panels,
@@ -55,10 +58,8 @@ from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
 
 _SIZE = (6.0, 5.4)  # inches
-_KINDS = {
-    ".gif": (video.encode_gif, 110),
-    ".mp4": (video.encode_mp4, 160),
-}  # with dots per inch
+_DPI = {".gif": 110, ".mp4": 160}
+_OF_THE_COURSE = (REMAINING_INFLUENCE, PARAMETER_DISTANCE)
 _LETTERS = 10.5  # points
 _MOST_FRAMES = 500
 _SHORTEST = 0.02  # seconds per frame; viewers slow down shorter frames
@@ -83,9 +84,14 @@ def animate(
 ) -> Path:
     """Write an animation of a peer's influence in training, or of a protocol's rounds.
 
-    With ``protocol`` or ``metric``, it shows the figure ``unlearning`` before the
-    request, in the protocol's gossip and recovery rounds, and afterwards. The protocol
-    is repeated in memory with the same noise.
+    With ``metric="remaining-influence"``, it shows one graph without a request and one
+    per protocol, above the figure ``influence-course``. Each peer has the colour of its
+    distance to the twin, on one logarithmic scale over three decades. Only exactly 0 is
+    white, and a peer that has left is grey. The round of the request has two frames.
+
+    With ``protocol`` or another ``metric``, it shows the figure ``unlearning`` before
+    the request, in the protocol's gossip and recovery rounds, and afterwards. The
+    protocol is repeated in memory with the same noise.
 
     Args:
         source: A run, one or more outcomes, a comparison, a view, a run folder, or the
@@ -120,7 +126,7 @@ def animate(
         >>> animate(run, "influence.gif", peer=3).name
         'influence.gif'
     """
-    path = _check_output_path(path, tuple(_KINDS))
+    path = _check_output_path(path, tuple(_DPI))
     sheet = FigureSpec.of(font=font, font_size=_LETTERS, title=title)
     if protocol is not None:
         validate.of_type(str, why="e.g. 'fine-tune'", protocol=protocol)
@@ -133,6 +139,8 @@ def animate(
         )
     if isinstance(view, ResultsView):
         view = view.for_writing(path)
+    if isinstance(view, ResultsView) and metric in _OF_THE_COURSE:
+        return _write_course(view, path, sheet, rounds, frames, seconds)
     if protocol is not None or metric is not None:
         labels = view.labels if isinstance(view, ResultsView) else ()
         if not isinstance(view, ResultsView) or len(labels) != 1:
@@ -230,7 +238,7 @@ def _write_animation(
     sheet = replace(sheet, width=_SIZE[0], height=_SIZE[1])
     with rc_context(sheet.style), reporting_missing_glyphs():
         figure = PaperFigure(sheet)
-        figure.set_dpi(_KINDS[path.suffix.lower()][1])
+        figure.set_dpi(_DPI[path.suffix.lower()])
         pictures = _render_frames(figure, topology, trace, rows)
         return _write_frames(pictures, len(rows), path, seconds)
 
@@ -260,15 +268,45 @@ def _write_protocol(
         for panel in counted(panels, "animating", "frames"):
             fill = partial(draw_peer_panels, panels=[panel], scale=scale, places=places)
             figure = filled(fill, sheet)
-            figure.set_dpi(_KINDS[path.suffix.lower()][1])
+            figure.set_dpi(_DPI[path.suffix.lower()])
             yield _pixels(figure)
 
     with reporting_missing_glyphs():
         return _write_frames(pictures(), len(panels), path, seconds)
 
 
+def _write_course(
+    view: ResultsView,
+    path: Path,
+    sheet: FigureSpec,
+    rounds: Sequence[int] | None,
+    frames: int,
+    seconds: float,
+) -> Path:
+    validate.integer(frames=frames, at_least=2, at_most=_MOST_FRAMES)
+    validate.number(seconds=seconds, above=0)
+    if rounds is not None:
+        check_rounds(rounds, 1, _MOST_FRAMES)
+        for t in rounds:
+            validate.integer(rounds=t, at_least=1, at_most=view.run.state.round)
+    course = CourseOfInfluence.of(view)
+    moments = (
+        course.spaced_moments(frames) if rounds is None else course.moments(rounds)
+    )
+    colours = [view.styles[label].colour for label in view.labels]
+    with rc_context(sheet.style), reporting_missing_glyphs():
+        figure = PaperFigure(sheet)
+        figure.set_dpi(_DPI[path.suffix.lower()])
+        pictures = map(_pixels, CourseFilm(figure, view, course).frames(moments))
+        return _write_frames(pictures, len(moments), path, seconds, colours)
+
+
 def _write_frames(
-    pictures: Iterator[NDArray[np.uint8]], count: int, path: Path, seconds: float
+    pictures: Iterator[NDArray[np.uint8]],
+    count: int,
+    path: Path,
+    seconds: float,
+    accents: Sequence[str] = (),
 ) -> Path:
     validate.number(
         seconds=seconds,
@@ -276,8 +314,11 @@ def _write_frames(
         at_most=3600,
         why=f"{count} frames need {_SHORTEST:g} s each",
     )
-    encode, _ = _KINDS[path.suffix.lower()]
-    data = encode(pictures, _frame_durations(count, seconds))
+    durations = _frame_durations(count, seconds)
+    if path.suffix.lower() == ".gif":
+        data = video.encode_gif(pictures, durations, accents)
+    else:
+        data = video.encode_mp4(pictures, durations)
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, data)

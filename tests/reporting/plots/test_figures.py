@@ -110,7 +110,8 @@ def test_a_hostile_name_is_drawn_as_it_is_written(drawn_texts):
     graph = nx.cycle_graph([f"$\\frac{{${k}" for k in range(3)])
     run = replace(made_run(n=3), topology=Topology.from_graph(graph, name="$\\frac{$"))
     outcome = made_outcome(run, "fine-tune", None)
-    for name in sorted({*plots.names()} - {"pictures"}):  # it needs a generator
+    # These two need a generator, and a run that can be trained again.
+    for name in sorted({*plots.names()} - {"pictures", "influence-course"}):
         draw(name, ResultsView.of(outcome)).canvas.draw()
     named = [text for text in drawn_texts if "frac{" in text]
     assert named

@@ -9,11 +9,13 @@ from itertools import combinations
 import networkx as nx
 import numpy as np
 import pytest
+from dated_requests import KINDS, trained
 from generators import generator_outcome
 from matplotlib.text import Text
 from results.handmade import made_outcome, made_run, three_outcomes
 from results.made_sweep import claimed, make_sweep, row
 
+from dfl_unlearn import unlearn
 from dfl_unlearn.reporting.plots import plot
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.registry import plots
@@ -28,9 +30,11 @@ LONG = "at-peer.influence-unlearning.pinned learning_rate=0.003"
 FAMILIES = ("ring", "torus", "barabasi-albert", "hospitals-of-northern-europe.graphml")
 EPSILON = "unlearning.0.epsilon"
 BUILT_IN = [n for n in plots.names() if plots.get(n).__module__.startswith("dfl_")]
+NEED_TRAINING = ("pictures", "influence-course")
 FIGURES = [
-    *(("crowd", name, {}) for name in BUILT_IN if name != "pictures"),
+    *(("crowd", name, {}) for name in BUILT_IN if name not in NEED_TRAINING),
     ("generator", "pictures", {}),
+    ("dated", "influence-course", {}),
     ("crowd", "topology", {"rounds": [3]}),
     ("crowd", "topology", {"positions": np.random.default_rng(0).normal(size=(30, 2))}),
     ("crowd", "comparison", {"font": "serif", "font_size": 10}),
@@ -79,6 +83,14 @@ def crowd():
 def generator():
     view = ResultsView.of(generator_outcome())
     vars(view)["labels"] = (LONG,)
+    return view
+
+
+@pytest.fixture(scope="module")
+def dated():
+    names = ("retrain", "newton-fisher", "fine-tune")
+    view = ResultsView.of([unlearn(trained(), KINDS["peer"], name) for name in names])
+    vars(view)["labels"] = (*view.labels[:-1], LONG)
     return view
 
 

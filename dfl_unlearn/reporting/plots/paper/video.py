@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 from matplotlib import rcParams
-from matplotlib.colors import LinearSegmentedColormap
+from matplotlib.colors import LinearSegmentedColormap, to_rgb
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
@@ -23,13 +23,22 @@ from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.reporting.plots._style import INFLUENCE, INK
 
 _TICK = 20  # milliseconds per MP4 frame; an image is repeated to fill its duration
+_MOST_ACCENTS = 16
+_OPACITIES = (1.0, 0.7, 0.4, 0.14)
 
 
-def encode_gif(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
-    """Encode ``(H, W, 3)`` images as a looping GIF; ``times`` are in milliseconds."""
+def encode_gif(
+    pictures: Iterable[NDArray[np.uint8]],
+    times: Sequence[int],
+    accents: Sequence[str] = (),
+) -> bytes:
+    """Encode ``(H, W, 3)`` images as a looping GIF; ``times`` are in milliseconds.
+
+    ``accents`` are colours that the images have besides those of influence.
+    """
     from PIL import Image
 
-    colours, frames = _palette(), []
+    colours, frames = _palette(accents), []
     nearest = _PaletteQuantizer(colours)
     for picture in pictures:
         frame = Image.fromarray(nearest(picture))
@@ -90,12 +99,18 @@ def encode_mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> b
         return film.read_bytes()
 
 
-def _palette() -> NDArray[np.uint8]:
-    """Return 256 colours: white, the influence colour map, and greys.
+def _palette(accents: Sequence[str] = ()) -> NDArray[np.uint8]:
+    """Return 256 colours: white, the influence colour map, greys and the accents.
 
-    The colour map is also included blended with white, for anti-aliased text.
+    The colour map and the accents are also included blended with white, for
+    anti-aliased text and lines.
     """
-    scale = INFLUENCE(np.linspace(0, 1, 144))[:, :3]
+    shades = [
+        1 - opacity * (1 - np.array(to_rgb(colour)))
+        for colour in list(dict.fromkeys(accents))[:_MOST_ACCENTS]
+        for opacity in _OPACITIES
+    ]
+    scale = np.vstack([INFLUENCE(np.linspace(0, 1, 144 - len(shades)))[:, :3], *shades])
     pale = 0.5 + INFLUENCE(np.linspace(0.3, 1, 47))[:, :3] / 2
     greys = LinearSegmentedColormap.from_list("greys", ["white", INK])
     colours = np.concatenate([greys(np.linspace(0, 1, 65))[:, :3], scale, pale])

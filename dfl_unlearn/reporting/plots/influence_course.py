@@ -1,0 +1,163 @@
+"""Figure of the course of influence, from the first round to the last."""
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import MaxNLocator
+
+from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, percent
+from dfl_unlearn.reporting.plots.method_marks import method_marker
+from dfl_unlearn.reporting.plots.paper.figure import (
+    add_caption,
+    keep_rows,
+    legend_below,
+    resize,
+    width_and_panel_stacking,
+)
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_without_truncating,
+    scale_length_to_font,
+    small_font_size,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    Floats,
+    label_with_guarantee,
+)
+from dfl_unlearn.reporting.results.figure_data.influence_course import (
+    Branch,
+    CourseOfInfluence,
+)
+from dfl_unlearn.reporting.results.run_view import ResultsView
+
+_MOST_TICKS = 6
+_LEAST_DECADES = 1.5
+_FAN = 0.04  # of all rounds, between the ends of two jumps
+_ZERO_ROW = 0.15  # of the height of the logarithmic part
+
+
+@plots.register("influence-course")
+def influence_course(view: ResultsView, figure: Figure) -> None:
+    """The distance to the twin by round, without a request and after each protocol.
+
+    A line is the mean over the peers, and ends in ``twin-parameter-distance``. The
+    legend gives the remaining influence. Measuring it replays the training several
+    times, so this figure is drawn only when it is named.
+    """
+    course = CourseOfInfluence.of(view)
+    width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
+    resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
+    legend_below(figure, draw_course(figure.subplots(), course))
+    add_caption(
+        figure,
+        f"Distance to a twin that has other samples in place of {course.what}. The "
+        f"request arrives after round {course.arrival}. Lines are means over the "
+        "peers, and bands their range. The legend gives the remaining influence in the "
+        "last round.",
+        *course.notes,
+    )
+    keep_rows(figure, course.rows)
+
+
+def draw_course(axes: Axes, course: CourseOfInfluence) -> list[Line2D]:
+    """Draw all branches, and return the keys of their legend."""
+    scale = _DistanceAxis.of(course)
+    keys, right = [], float(course.last_round)
+    for k, branch in enumerate(course.branches):
+        look = _look(branch, (k + 1) / (len(course.branches) + 1))
+        least, greatest = branch.extremes
+        # A peer that is not yet reached takes the band to the end of the axis.
+        low = np.where(greatest > 0, np.maximum(least, scale.low), 0)
+        band = scale.height(low), scale.height(greatest)
+        if branch is course.unasked or course.arrival < course.last_round:
+            keys += axes.plot(branch.rounds, scale.height(branch.mean), **look)
+            axes.fill_between(
+                branch.rounds, *band, color=look["color"], alpha=0.14, lw=0
+            )
+            continue
+        # No round follows, so the jumps fan out beyond the last to remain visible.
+        right += _FAN * course.last_round
+        jump = scale.height(np.append(branch.unasked, branch.mean))
+        look |= {"markevery": [1], "linewidth": 0.7}
+        keys += axes.plot([course.arrival, right], jump, **look)
+        axes.vlines(right, *band, color=look["color"], alpha=0.3, linewidth=4)
+    axes.axvline(course.arrival, color=INK, linewidth=0.6, linestyle=":", zorder=1)
+    word = axes.annotate(
+        "request",
+        (course.arrival, 1),
+        (0, 2),
+        xycoords=axes.get_xaxis_transform(),
+        textcoords="offset points",
+    )
+    is_late = course.arrival > 0.9 * right
+    word.set(ha="right" if is_late else "center", size=small_font_size())
+    axes.set(xlim=(0, 1.03 * right), xlabel="round")
+    rounds = MaxNLocator(5, integer=True, steps=[1, 2, 5, 10])
+    ticks = rounds.tick_values(0, course.last_round)
+    axes.set_xticks([t for t in ticks if 0 <= t <= course.last_round])
+    scale.apply(axes)
+    return keys
+
+
+def _look(branch: Branch, stagger: float) -> dict[str, Any]:
+    """Return the options of a branch's line; its middle marker is at ``stagger``."""
+    name = label_with_guarantee(branch.name, branch.claim)
+    label = escape_without_truncating(f"{name}: {format_share(branch.shares[-1])}")
+    if branch.style is None:
+        return {"label": label, "color": GREY, "linewidth": 1.4}
+    # Markers are staggered, so that branches that coincide remain visible.
+    last = len(branch.rounds) - 1
+    marks = sorted({0, round(stagger * last), last})
+    line = {"label": label, "linewidth": 1.2, "markevery": marks}
+    return line | method_marker(branch.style, branch.claim, 4.2)
+
+
+def format_share(share: float) -> str:
+    """Format a share of the influence; there is none to share before it has begun."""
+    return percent(share) if math.isfinite(share) else "-"
+
+
+@dataclass(frozen=True)
+class _DistanceAxis:
+    """A logarithmic axis from ``low`` to ``high``, above a row for exactly 0."""
+
+    low: float
+    high: float
+    has_zero: bool
+
+    @classmethod
+    def of(cls, course: CourseOfInfluence) -> "_DistanceAxis":
+        means = np.concatenate([branch.mean for branch in course.branches])
+        high = 1.3 * max(branch.extremes[1].max() for branch in course.branches) or 1.0
+        low = min(means[means > 0].min(initial=high) / 2, high / 10**_LEAST_DECADES)
+        return cls(float(low), float(high), bool((means == 0).any()))
+
+    @property
+    def zero(self) -> float:
+        """The height of the row for exactly 0."""
+        return float(self.low * (self.low / self.high) ** (_ZERO_ROW / 1.5))
+
+    def height(self, distances: Floats) -> Floats:
+        return np.where(distances > 0, distances, self.zero)
+
+    def apply(self, axes: Axes) -> None:
+        top = math.floor(math.log10(self.high))
+        bottom = math.ceil(math.log10(self.low))
+        step = math.ceil((top - bottom + 1) / _MOST_TICKS)
+        ticks = {
+            10.0**power: f"{10.0**power:g}" for power in range(top, bottom - 1, -step)
+        }
+        end = self.low
+        if self.has_zero:
+            ticks[self.zero] = "exactly 0"
+            end = self.low * (self.low / self.high) ** _ZERO_ROW
+            axes.axhline(self.low, color=GREY, linewidth=0.6, linestyle="--", zorder=1)
+        axes.set(yscale="log", ylabel="distance to the twin")
+        axes.set_yticks(list(ticks), list(ticks.values()))
+        axes.set_ylim(end, self.high)
+        axes.minorticks_off()

@@ -1,0 +1,189 @@
+"""Figure data on the course of influence, without a request and after each protocol."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
+from dfl_unlearn.data.request_description import describe_request
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.refutation import (
+    PARAMETER_DISTANCE,
+    REMAINING_INFLUENCE,
+    refutation,
+)
+from dfl_unlearn.evaluation.twin import controls
+from dfl_unlearn.evaluation.twin.course import influence_courses
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
+from dfl_unlearn.unlearning.contracts import note_refutation
+
+UNASKED = "no request"
+
+
+class Moment(NamedTuple):
+    """A round, and whether the protocols have been applied by then."""
+
+    round: int
+    is_unlearned: bool
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Branch:
+    """The ``distances`` ``(K, N)`` of all peers to their twins after K ``rounds``.
+
+    ``members`` are the peers that tables average, and ``unasked`` is their mean in
+    these rounds without a request, shape ``(K,)``. That branch itself has no ``style``.
+    """
+
+    name: str
+    claim: GuaranteeStatement
+    style: MethodStyle | None
+    rounds: Integers
+    distances: Floats
+    members: Integers
+    unasked: Floats
+
+    @property
+    def mean(self) -> Floats:
+        """The mean distance in each round."""
+        return np.asarray(self.distances[:, self.members].mean(axis=1))
+
+    @property
+    def extremes(self) -> tuple[Floats, Floats]:
+        """The least and the greatest distance in each round."""
+        counted = self.distances[:, self.members]
+        return counted.min(axis=1), counted.max(axis=1)
+
+    @property
+    def shares(self) -> Floats:
+        """``mean`` over ``unasked``; the last is the remaining influence."""
+        with np.errstate(divide="ignore", invalid="ignore"):
+            return self.mean / self.unasked
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class CourseOfInfluence:
+    """All branches of a request for ``what``, which arrives after round ``arrival``."""
+
+    what: str
+    arrival: int
+    unasked: Branch
+    protocols: tuple[Branch, ...]
+    notes: tuple[str, ...]
+
+    @classmethod
+    def of(cls, view: ResultsView) -> "CourseOfInfluence":
+        """Measure the course for a view's outcomes."""
+        if not view.outcomes:
+            raise MissingInputError(
+                "influence-course: needs the outcome of a request, got none; give the "
+                "result of unlearn or compare"
+            )
+        courses = influence_courses(view.outcomes)
+        first, plain = view.outcomes[0], courses[0].without_request
+        members, arrival = first.members, courses[0].arrival
+        rounds, unasked = np.arange(len(plain)), plain[:, members].mean(axis=1)
+        for outcome, course in zip(view.outcomes, courses, strict=True):
+            left = float(course.after_request[-1, members].mean())
+            if reason := refutation(outcome.certificate, {PARAMETER_DISTANCE: left}):
+                note_refutation(outcome, reason)
+        protocols = tuple(
+            Branch(
+                name=label,
+                claim=claim,
+                style=view.styles[label],
+                rounds=rounds[arrival:],
+                distances=course.after_request,
+                members=members,
+                unasked=unasked[arrival:],
+            )
+            for label, claim, course in zip(
+                view.labels, view.guarantees, courses, strict=True
+            )
+        )
+        labels = view.topology.labels
+        return cls(
+            what=describe_request(first.request.undated, labels, view.run.data),
+            arrival=arrival,
+            unasked=Branch(
+                name=UNASKED,
+                claim=NO_REQUEST,
+                style=None,
+                rounds=rounds[1:],  # all models are equal before the first
+                distances=plain[1:],
+                members=members,
+                unasked=unasked[1:],
+            ),
+            protocols=protocols,
+            notes=tuple(_notes(view, protocols)),
+        )
+
+    @property
+    def branches(self) -> tuple[Branch, ...]:
+        """The branch without a request, then those of the protocols."""
+        return (self.unasked, *self.protocols)
+
+    @property
+    def last_round(self) -> int:
+        """The last round of training."""
+        return int(self.unasked.rounds[-1])
+
+    def at(self, branch: Branch, moment: Moment) -> tuple[Floats, float]:
+        """Return a branch's distances ``(N,)`` at a moment, and their share."""
+        shown = branch if moment.is_unlearned else self.unasked
+        row = moment.round - int(shown.rounds[0])
+        return shown.distances[row], float(shown.shares[row])
+
+    def moments(self, rounds: Sequence[int]) -> list[Moment]:
+        """Return the moments of some rounds; that of the request has two."""
+        before = [Moment(t, False) for t in rounds if t <= self.arrival]
+        return before + [Moment(t, True) for t in rounds if t >= self.arrival]
+
+    def spaced_moments(self, most: int) -> list[Moment]:
+        """Return up to ``most`` moments, dense after the start and the request."""
+        later = self.last_round - self.arrival + 1  # with the protocol's own result
+        after = _growing_steps(later, max(most // 2, most - self.arrival))
+        before = _growing_steps(self.arrival, most - len(after))
+        return [
+            *(Moment(step, False) for step in before),
+            *(Moment(self.arrival + step - 1, True) for step in after),
+        ]
+
+    def rows(self) -> Iterator[dict[str, Any]]:
+        """Yield the plotted point of each branch and round."""
+        for branch in self.branches:
+            columns = branch.rounds, branch.mean, *branch.extremes, branch.shares
+            for t, mean, least, greatest, share in zip(*columns, strict=True):
+                yield {
+                    "series": branch.name,
+                    "claim": branch.claim.status,
+                    "round": t,
+                    "distance": mean,
+                    "least": least,
+                    "greatest": greatest,
+                    "share": share,
+                }
+
+
+def _growing_steps(last: int, most: int) -> list[int]:
+    """Return up to ``most`` geometrically spaced integers, from 1 to ``last``."""
+    steps = [0]
+    for step in np.geomspace(last, 1, min(most, last))[::-1]:
+        steps.append(max(round(float(step)), steps[-1] + 1))
+    return steps[1:]
+
+
+def _notes(view: ResultsView, protocols: Sequence[Branch]) -> Iterator[str]:
+    """Yield the controls' notes; a rounding floor is known only if a table has one."""
+    floors: Sequence[dict[str, float]] = [{}] * len(protocols)
+    if REMAINING_INFLUENCE in view.shown_metrics or view.given is not None:
+        names = (controls.INFLUENCE_FLOOR,)
+        floors = [network_scores(x, names)["after"] for x in view.measured(names)]
+    for outcome, branch, floor in zip(view.outcomes, protocols, floors, strict=True):
+        scores = {REMAINING_INFLUENCE: float(branch.shares[-1]), **floor}
+        yield from controls.protocol_notes(branch.name, outcome, scores)
+    yield from controls.setting_notes(view.outcomes[0], scores)
