@@ -62,6 +62,22 @@ def format_peer_id(labels: Sequence[str], peer: int) -> str:
     return f"{peer} ({'named ' if _is_number(label) else ''}{label})"
 
 
+def name_of_peer(labels: Sequence[str], peer: int) -> str:
+    """Return a peer's label alone, without control characters."""
+    return validate.strip_control_chars(labels[peer])
+
+
+def peer_numbers(labels: Sequence[str]) -> list[str]:
+    """Return the one number by which a figure may call each peer, or "".
+
+    This is the index, unless the user's names are other numbers. Then it is the name,
+    and a peer whose name is no number has none.
+    """
+    if all(label == str(i) for i, label in enumerate(labels) if _is_number(label)):
+        return [str(i) for i in range(len(labels))]
+    return [label if _is_number(label) else "" for label in labels]
+
+
 def find_peer(name: str, labels: Sequence[str]) -> int:
     """Return the index of the peer with a name, or else with one that looks alike."""
     for spelled in (str, _normalize_unicode, visible_name):

@@ -18,10 +18,37 @@ from dfl_unlearn.data.record_lookup import (
 
 
 def describe_request(
-    request: ForgetRequest, labels: Sequence[str], data: PeerData | None = None
+    request: ForgetRequest,
+    labels: Sequence[str],
+    data: PeerData | None = None,
+    *,
+    indices: bool = True,
 ) -> str:
-    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
-    return _describe_forget_set(request, labels, data) + describe_arrival(request.round)
+    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``.
+
+    Without ``indices``, peers and classes have only the user's names, as in figures.
+
+    Returns:
+        The description, with the request's round if it has one.
+    """
+    what = _describe_forget_set(request, labels, data, indices=indices)
+    return what + describe_arrival(request.round)
+
+
+def describe_with_size(
+    request: ForgetRequest,
+    labels: Sequence[str],
+    data: PeerData,
+    *,
+    indices: bool = True,
+) -> str:
+    """Return ``describe_request``, with the number of samples of a peer or a class."""
+    what = describe_request(request.undated, labels, data, indices=indices)
+    if request.kind in ("peer", "class") and not request.is_nothing:
+        size = counted(request.size(data), "sample")
+        has_parenthesis = indices and what.endswith(")")
+        what = f"{what[:-1]}, {size})" if has_parenthesis else f"{what} ({size})"
+    return what + describe_arrival(request.round)
 
 
 def describe_arrival(round: int | None) -> str:
@@ -30,7 +57,11 @@ def describe_arrival(round: int | None) -> str:
 
 
 def _describe_forget_set(
-    request: ForgetRequest, labels: Sequence[str], data: PeerData | None
+    request: ForgetRequest,
+    labels: Sequence[str],
+    data: PeerData | None,
+    *,
+    indices: bool,
 ) -> str:
     if request.is_nothing or request.is_held_out:
         return "no training sample" if request.test_items else "nothing"
@@ -42,7 +73,7 @@ def _describe_forget_set(
     if request.any_owner:
         owners = "the graph"
     elif request.peers:
-        owners = describe_peers(request.peers, labels)
+        owners = describe_peers(request.peers, labels, indices=indices)
     if request.is_whole_peers and not peer_names.has_names(labels):
         return f"all data of peers {first_few(request.peers)}"
     if request.is_whole_peers:
@@ -51,7 +82,7 @@ def _describe_forget_set(
         leaving = request.leaves and request.selection == "given"
         return f"all data of {'departing ' if leaving else ''}{owners}"
     if request.kind == "class":
-        return f"{describe_class(request, data)} of {owners}"
+        return f"{describe_class(request, data, indices=indices)} of {owners}"
     if request.about_graph:
         sizes = {"node": sum(map(len, request.items)), "edge": len(request.edges)}
         parts = " and ".join(counted(n, what) for what, n in sizes.items() if n)
@@ -63,23 +94,29 @@ def _describe_forget_set(
     return f"{counted(request.group_size, 'sample')} of {owners}"
 
 
-def describe_peers(peers: Sequence[int], labels: Sequence[str]) -> str:
+def describe_peers(
+    peers: Sequence[int], labels: Sequence[str], *, indices: bool = True
+) -> str:
     """Name one peer or the first few; several without names are only counted."""
+    name_of = peer_names.format_peer_id if indices else peer_names.name_of_peer
     if len(peers) == 1:
-        return peer_names.format_peer(labels, peers[0])
+        return f"peer {name_of(labels, peers[0])}"
     if not peer_names.has_names(labels):
         return f"{len(peers)} peers"
-    return f"peers {first_few([peer_names.format_peer_id(labels, i) for i in peers])}"
+    return f"peers {first_few([name_of(labels, i) for i in peers])}"
 
 
-def describe_class(request: ForgetRequest, data: PeerData | None) -> str:
+def describe_class(
+    request: ForgetRequest, data: PeerData | None, *, indices: bool = True
+) -> str:
     """Name a request's class by its label, and by its index where that differs."""
     index, label = request.class_id, request.label
     if index is None:
         return f"label {validate.safe_repr(label)}"
     if data is None or data.classes is None or index >= data.num_classes:
         return f"class {index}"
-    return f"label {validate.safe_repr(data.classes[index])} (class {index})"
+    named = f"label {validate.safe_repr(data.classes[index])}"
+    return f"{named} (class {index})" if indices else named
 
 
 def describe_records(

@@ -534,14 +534,22 @@ class TrainedRun:
         """Return the run with one stage's topology and data, for retraining it."""
         return replace(self, topology=stage.topology, data=stage.data, joins=())
 
-    def event_marks(self) -> list[tuple[int, str]]:
-        """Return the round and a label of every join and request, in order."""
+    def event_marks(self, *, indices: bool = True) -> list[tuple[int, str]]:
+        """Return the round and a label of every join and request, in order.
+
+        Args:
+            indices: Whether a named peer's label also has its index.
+
+        Returns:
+            A pair for each event.
+        """
         labels, marks = self.topology.labels, []
+        name_of = naming.format_peer_id if indices else naming.name_of_peer
         for join in self.joins:
-            who = naming.format_peer(labels, join.peer)
+            who = f"peer {name_of(labels, join.peer)}"
             marks.append((join.requests, 0, join.round, f"{who} joins"))
         for k, past in enumerate(self.carried_out):
-            owners = [naming.format_peer(labels, i) for i in past.rows]
+            owners = [f"peer {name_of(labels, i)}" for i in past.rows]
             who = owners[0] if len(owners) == 1 else f"{len(owners)} peers"
             marks.append((k, 1, past.round, f"unlearning at {who}"))
         return [mark[2:] for mark in sorted(marks, key=lambda mark: mark[:2])]

@@ -26,11 +26,12 @@ from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
 from dfl_unlearn.reporting.results.comparison_rows import (
-    AGAINST_RETRAINING,
+    RECOVERY,
     Row,
     detail_columns,
 )
 from dfl_unlearn.reporting.results.default_attack import (
+    CHANCE,
     LOSS_ATTACK,
     REFERENCE_ATTACK,
     attack_for,
@@ -94,10 +95,10 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
 
-    The gap, the attacks and ``rounds-to-recover`` are in the frame, figure and report
-    only if they are named. Above 32 peers, the printed gap must be named too, since it
-    fits an attack per peer. All outputs share one evaluation, which keeps up to 256 MiB
-    of predictions; shadow runs take up to 1 GiB per process.
+    The frame, the exports and the report have all printed columns, and the figure can
+    show any of them. ``rounds-to-recover`` must be named, and so must the gap above 32
+    peers, since it fits an attack per peer. All outputs share one evaluation, which
+    keeps up to 256 MiB of predictions; shadow runs take up to 1 GiB per process.
 
     An attack's range of chance is retraining's AUC ± ``auc-chance-margin``. It is left
     out if a record has several rows, or if it excludes nothing. Data without one class
@@ -130,6 +131,26 @@ class ProtocolComparison(ExportableTable, ResultsView):
     @cached_property
     def _comparison_table(self) -> ComparisonTable:
         return comparison_tables(self.displayed)[0]
+
+    @cached_property
+    def further_metrics(self) -> tuple[str, ...]:
+        """The losses and, with a reference, the gap and the attack that suits."""
+        if not self._has_reference:
+            return _LOSSES
+        attacks = [attack_for(self.outcomes[0])]
+        tables = self.measured((*attacks,))
+        if not all(table.filter(metric=attacks[0]) for table in tables):
+            attacks = [LOSS_ATTACK, REFERENCE_ATTACK]
+        gap = () if self._is_gap_left_out else ("gap",)
+        return *_LOSSES, CHANCE, *gap, *attacks
+
+    @property
+    def _has_reference(self) -> bool:
+        return all(outcome.reference is not None for outcome in self.outcomes)
+
+    @property
+    def _is_gap_left_out(self) -> bool:
+        return self.topology.n > _MOST_ATTACKED and "gap" not in self.shown_metrics
 
     @property
     def headline(self) -> str:
@@ -181,7 +202,8 @@ class ProtocolComparison(ExportableTable, ResultsView):
             ``preparation-gradients``, ``preparation-bytes`` and
             ``preparation-simulated-seconds`` follow if a protocol needs precomputation,
             which its other costs exclude. A graph request adds ``verdict``, and a
-            private run ``retained-epsilon``.
+            private run ``retained-epsilon``. The last columns are ``guarantee``, the
+            printed attack and gap, and ``name``, the row's name as it is printed.
         """
         import pandas as pd
 
@@ -194,6 +216,11 @@ class ProtocolComparison(ExportableTable, ResultsView):
         ]
         frame = pd.DataFrame(records).set_index("protocol")
         frame = frame.assign(**detail_columns(side.rows))
+        for column in side.printed_columns[len(side.columns) :]:
+            frame[column.metric] = [
+                r.scores.get(column.metric, math.nan) for r in side.rows
+            ]
+        frame["name"] = [row.name for row in side.rows]
         numbers = ("computing-peers", "epsilon", "delta")
         return frame.astype(dict.fromkeys(numbers, "float64"))
 
@@ -224,33 +251,24 @@ class ProtocolComparison(ExportableTable, ResultsView):
     def _text_table(
         self, metrics: Iterable[str] | None = None, *, printed: bool = False
     ) -> TextTable:
-        also = AGAINST_RETRAINING * all(o.reference is not None for o in self.outcomes)
-        notes = []
-        if (
-            also
-            and self.topology.n > _MOST_ATTACKED
-            and "gap" not in self.shown_metrics
-        ):
-            also = tuple(name for name in also if name != "gap")
+        table, notes = self._comparison_table, []
+        if metrics is not None:  # these may be named without having been measured
+            also = (
+                (RECOVERY, LOSS_ATTACK, REFERENCE_ATTACK) if self._has_reference else ()
+            )
+            table = comparison_tables(self, also=also)[0]
+        if self._has_reference and self._is_gap_left_out:
             notes.append(
                 "The gap to retraining is left out, since it fits an attack for each "
                 f"of {self.topology.n:,} peers; pass metrics='gap' to measure it."
             )
-        attack = attack_for(self.outcomes[0])
-        also += (attack,) * bool(also)
-        view = self.displayed if metrics is None else self
-        table = comparison_tables(view, also=(*_LOSSES, *also))[0]
-        attacked = all(attack in row.scores for row in table.rows)
-        if also and (metrics is not None or not attacked):  # else it is not shown
-            also += LOSS_ATTACK, REFERENCE_ATTACK
-            table = comparison_tables(view, also=(*_LOSSES, *dict.fromkeys(also)))[0]
         table = replace(table, notes=(*table.notes, *map(Note, notes)))
         missing = [
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))
             for r in self.refusals
         ]
         title = table.headline if printed else f"Forgetting {table.what}"
-        return table.to_text_table(title, missing, metrics, printed=printed)
+        return table.to_text_table(title, missing, metrics)
 
     def _export(self, text: str, path: str | Path | None) -> str:
         if path is not None:

@@ -100,7 +100,7 @@ def cost_cells(result, tmp_path, name):
     page = result.write_report(tmp_path / "report.html").read_text()
     row = re.search(rf"<span data-claim[^>]*>{name}</span>.*?</tr>", page, re.S)[0]
     in_page = re.findall(r'<td class="n">([^<]*)</td>', row)
-    return " ".join(line.split()[-8:]), in_page
+    return " ".join(line.split()[-8:]), in_page[-4:]
 
 
 @pytest.mark.long

@@ -61,6 +61,9 @@ def test_a_private_run_shows_its_bound_and_noise():
     np.testing.assert_allclose(frame["retained-epsilon"], expected, rtol=0.02)
     np.testing.assert_allclose(frame["budget-left"], 4 - expected, rtol=0.02)
     assert "noise multiplier 2.5" in str(run)
+    left = served(run, dfl.ForgetRequest.whole_peer("bea"), dfl.FineTune(rounds=2))
+    budgets = left.privacy_by_peer().to_frame()["budget-left"]
+    assert budgets["bea"] == budgets["abe"] < 4 - expected
 
 
 def test_reading_samples_without_noise_ends_every_peers_privacy():
@@ -193,6 +196,9 @@ def test_retraining_does_not_cover_chosen_rounds(first, rounds, second, is_cover
     assert first_line(run).endswith("(exact)") == is_covered
     assert first_line(run).endswith("number of rounds") != is_covered
     assert ("covered by the retraining" in str(run.privacy_by_peer())) == is_covered
+    later = run.privacy_by_peer().to_frame()["later-retraining"]
+    assert first_line(run).endswith(later["carl"].removeprefix("r0: "))
+    assert later["carl"] != later["abe"] == ""
 
 
 @pytest.mark.parametrize("adaptive", [0, 1])

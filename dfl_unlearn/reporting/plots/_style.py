@@ -15,7 +15,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer_id
+from dfl_unlearn._core.peer_names import name_of_peer, peer_numbers
 from dfl_unlearn._core.stats import format_count
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import has_glyphs
@@ -102,8 +102,10 @@ def escape_label(text: str, limit: int = 40) -> str:
 
 
 def peer_label(labels: Sequence[str], peer: int) -> str:
-    """Return e.g. ``3 (bob)``, unescaped; only ``3`` if the font lacks a glyph."""
-    return format_peer_id(labels, peer) if has_glyphs(labels[peer]) else str(peer)
+    """Return a peer's name, unescaped; its number if the font lacks a glyph."""
+    if has_glyphs(labels[peer]):
+        return name_of_peer(labels, peer)
+    return peer_numbers(labels)[peer] or f"at index {peer}"
 
 
 def percent(fraction: float) -> str:

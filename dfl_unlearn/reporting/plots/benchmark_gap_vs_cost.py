@@ -29,7 +29,7 @@ from dfl_unlearn.reporting.plots._style import (
     separate_labels,
 )
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
-from dfl_unlearn.reporting.plots.paper.figure import keep_rows
+from dfl_unlearn.reporting.plots.paper.figure import add_caption, keep_rows
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
@@ -96,6 +96,7 @@ def gap_against_cost(
         ncols=len(shown),
         handletextpad=0.2,
     )
+    add_caption(figure, "Each method's gap to retraining against its gradients.")
     drawn = [row for row in comparison.rows if row.setting in chosen]
     keep_rows(figure, lambda: ({k: getattr(r, k) for k in _DATA} for r in drawn))
 

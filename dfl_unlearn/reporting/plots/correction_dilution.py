@@ -6,11 +6,13 @@ from matplotlib.figure import Figure
 from dfl_unlearn.reporting.plots._style import INK, log_axis, peer_label, percent
 from dfl_unlearn.reporting.plots.influence import (
     EVEN,
+    SHORT_NAME,
     draw_hop_distance_curves,
     label_line_ends,
 )
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
+    add_caption,
     add_title,
     keep_rows,
     resize,
@@ -54,13 +56,21 @@ def dilution(view: ResultsView, figure: Figure) -> None:
     resize(figure, width, scale_length_to_font(high))
     if losses:
         first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
-        _draw_forget_loss(second, losses)
+        _draw_forget_loss(
+            second, losses, peer_label(view.topology.labels, losses.source)
+        )
     else:
         first = figure.subplots()
     _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
     who = peer_label(view.topology.labels, shares.source)
     add_title(
         figure, f"Remaining fraction of a correction at peer {who}{shares.caveat}"
+    )
+    add_caption(
+        figure,
+        f"The fraction of a correction at peer {who} that the peers at each distance "
+        "hold while they mix their models. Lines are predicted from the mixing "
+        "weights, and any dots are measured.",
     )
     keep_rows(figure, lambda: _frame_rows(shares, losses))
 
@@ -91,11 +101,13 @@ def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> 
     axes.set_ylabel("fraction of the correction")
 
 
-def _draw_forget_loss(axes: Axes, shown: ForgetLosses) -> None:
+def _draw_forget_loss(axes: Axes, shown: ForgetLosses, who: str) -> None:
     """Draw the loss on the forget set by hop distance and round."""
     draw_hop_distance_curves(axes, shown.curves)
     for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
-        text = f"{name}, peer {shown.source}"
+        text = escape_without_truncating(f"{name}, peer {who}")
+        if len(who) > SHORT_NAME:
+            text = f"{name}, this peer"
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
     axes.locator_params(axis="x", integer=True)

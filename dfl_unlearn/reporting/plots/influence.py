@@ -10,6 +10,7 @@ from matplotlib.ticker import MaxNLocator
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import peer_numbers
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.reporting.plots._style import (
@@ -18,6 +19,7 @@ from dfl_unlearn.reporting.plots._style import (
     INFLUENCE,
     INK,
     ORANGE,
+    escape_label,
     log_axis,
     peer_label,
     percent,
@@ -26,6 +28,7 @@ from dfl_unlearn.reporting.plots._style import (
 )
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
+    add_caption,
     add_title,
     keep_rows,
     legend_below,
@@ -41,6 +44,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import (
+    SHARE,
     log_influence_colour_scale,
     set_influence_ticks,
 )
@@ -67,6 +71,8 @@ from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
 """Style of the reference line at the uniform share 1/N."""
+SHORT_NAME = 10
+"""The most letters of a peer's name that a label of an axis or a line has room for."""
 _MOST_COLUMNS = 600
 _ROW_LABELS = 40
 _FRONTS = ((ORANGE, "o"), (BLUE, "s"))
@@ -126,10 +132,17 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     axes.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
     axes.grid(axis="y")
     owners = {peer for outcome in view.outcomes for peer in outcome.request.peers}
-    origin = f"peer {min(owners)}" if len(owners) == 1 else "the nearest owner"
-    axes.set_xlabel(f"hops from {origin}")
+    origin = "the nearest owner"
+    if len(owners) == 1:
+        origin = f"peer {peer_label(view.topology.labels, min(owners))}"
+    axes.set_xlabel(escape_label(f"hops from {origin}"))
     axes.set_ylabel(metric.replace("-", " "))
     add_title(figure, "What remains, by hop distance")
+    add_caption(
+        figure,
+        f"The {metric.replace('-', ' ')} after each protocol, as a mean over the peers "
+        f"at each distance from {origin}. The legend gives the mean over all peers.",
+    )
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "hops", metric))
 
@@ -156,6 +169,9 @@ def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
     axes.set_ylabel("mean fraction per peer")
     title = trace_title(trace, "influence of peer {} by hop distance", labels)
     add_title(figure, title)
+    add_caption(
+        figure, f"{title}. {SHARE}", "A curve is a mean over the peers at one distance."
+    )
     label_line_ends(axes)
     keep_rows(figure, lambda: series_rows(curves, "round", "share"))
 
@@ -193,9 +209,10 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     is_thick = np.diff([0, *borders, len(order)]) >= len(order) / _ROW_LABELS
     for border in borders[is_thick[:-1] & is_thick[1:]]:
         axes.axhline(float(border), color="white", linewidth=1.2)
-    _label_rows(axes, names, trace, order)
+    _label_rows(axes, names, trace, order, labels)
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     add_title(figure, title)
+    add_caption(figure, f"{title}. {SHARE} White means that none has arrived.")
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
     bar.set_label(
         "fraction of the influence\nwhite: not reached", size=small_font_size()
@@ -232,10 +249,15 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     axes.set_xticks(range(0, far + 1, far // 11 + 1))
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
-    axes.set_xlabel(f"hops from peer {trace.source}")
+    axes.set_xlabel(hops_from(labels, trace.source))
     axes.set_ylabel("arrival round")
     title = trace_title(trace, "arrival of the influence of peer {}", labels)
     add_title(figure, title)
+    add_caption(
+        figure,
+        f"{title}. A point is the first round in which a peer holds that part of the "
+        "share that it would have if all shares were equal.",
+    )
     legend_below(figure, axes.get_legend_handles_labels()[0])
     keep_rows(
         figure,
@@ -251,6 +273,14 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
             for peer, t in zip(peers, front.y, strict=True)
         ),
     )
+
+
+def hops_from(labels: Sequence[str], peer: int) -> str:
+    """Return the label of an axis of distances from a peer."""
+    name = peer_label(labels, peer)
+    if len(name) > SHORT_NAME:  # the title has it
+        return "hops from this peer"
+    return escape_without_truncating(f"hops from peer {name}")
 
 
 def trace_title(
@@ -302,7 +332,8 @@ def _peer_labels_that_fit(
         return []
     names = [escape_without_truncating(peer_label(labels, i)) for i in order]
     fit = max(text_width(name) for name in names) <= width
-    return names if fit else list(map(str, order))
+    numbers = peer_numbers(labels)
+    return names if fit else [numbers[i] for i in order]
 
 
 def _label_rows(
@@ -310,6 +341,7 @@ def _label_rows(
     names: Sequence[str],
     trace: InfluenceTrace,
     order: NDArray[np.int64],
+    labels: Sequence[str],
 ) -> None:
     """Label the rows with peers if they fit, else with hop distances."""
     if names:
@@ -324,4 +356,4 @@ def _label_rows(
         if not shown or middle - middles[shown[-1]] > 0.04 * len(order):
             shown.append(hop)
     axes.set_yticks([middles[h] + 0.5 for h in shown], [str(h) for h in shown])
-    axes.set_ylabel(f"hops from peer {trace.source}")
+    axes.set_ylabel(hops_from(labels, trace.source))

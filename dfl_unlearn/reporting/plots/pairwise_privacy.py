@@ -13,6 +13,7 @@ from dfl_unlearn.reporting.plots._style import (
     peer_label,
     percent_axis,
 )
+from dfl_unlearn.reporting.plots.influence import hops_from
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
     add_title,
@@ -63,7 +64,7 @@ def pairwise_epsilon_by_hops(view: ResultsView, figure: Figure) -> None:
     for axes in (left, right):
         axes.set_xlim(0.5, max(hops.max(), 1) + 0.5)
         axes.xaxis.set_major_locator(MaxNLocator(8, integer=True, min_n_ticks=1))
-        axes.set_xlabel(f"hops from peer {source}")
+        axes.set_xlabel(hops_from(view.topology.labels, source))
         axes.grid(axis="y")
     who = peer_label(view.topology.labels, source)
     add_title(figure, f"Privacy loss of {privacy.samples} of peer {who}")

@@ -5,7 +5,7 @@ from matplotlib.figure import Figure
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -16,6 +16,7 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_without_truncating,
     text_height,
     text_width,
     wrapped_row_labels,
@@ -72,15 +73,24 @@ def pictures(view: ResultsView, figure: Figure, *, seed: int = 0) -> None:
         axes.set(xticks=[], frame_on=False)
         axes.tick_params(length=0)
         axes.grid(visible=False)
+    given = data.classes or range(model.classes)
+    names_of = [escape_without_truncating(str(label)) for label in given]
     ticks = [each * (k + 0.5) for k in range(len(classes))]
-    panels[-1].set_xticks(ticks, [f"{x}{'*' * (x in gone)}" for x in classes])
+    panels[-1].set_xticks(
+        ticks, [names_of[x] + "*" if x in gone else names_of[x] for x in classes]
+    )
     panels[-1].set_xlabel("requested class" + " (* forgotten)" * bool(gone))
-    whose = validate.strip_control_chars(view.called(peer))
+    whose = f"peer {name_of_peer(view.topology.labels, peer)}"
     add_caption(figure, f"Images from the model of {whose}; a column shares its noise.")
     keep_rows(
         figure,
         lambda: (
-            {"model": name, "class": int(label), "pixels": image.flatten().tolist()}
+            {
+                "model": name,
+                "class": int(label),
+                "pixels": image.flatten().tolist(),
+                "label": given[int(label)],
+            }
             for name, images in rows.items()
             for label, image in zip(labels, images, strict=True)
         ),

@@ -17,6 +17,7 @@ from matplotlib.patches import Rectangle
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count
+from dfl_unlearn.data.request_description import describe_with_size
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_bar
@@ -97,8 +98,8 @@ def comparison(
     Args:
         view: The outcomes and their metrics; each request gets its own table.
         figure: The figure to fill.
-        metrics: Metrics to show. None shows the best indicator of forgetting, the test
-            metric, and any passed to ``compare``.
+        metrics: Any metrics of the printed table. None shows the best indicator of
+            forgetting, the test metric, and any passed to ``compare``.
         costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
             (simulated). None is the first, or the first two on a wide figure.
         notes: Whether the caption has the table's notes, and names the protocols that
@@ -128,7 +129,7 @@ def comparison(
     caption: list[str] = []
     for table in tables:
         if len(tables) > 1:
-            pen.heading(f"Forgetting {table.what}")
+            pen.heading(_title(view, table))
         scores = _select_metrics(
             table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
         )
@@ -164,16 +165,23 @@ def comparison(
     pen.axes.set(xlim=(0, pen.width), ylim=(low, 0))
     pen.axes.set_axis_off()
     resize(figure, width, pen.y + 2 * MARGIN)
-    add_title(figure, f"Forgetting {tables[0].what}" if len(tables) == 1 else "")
+    add_title(figure, _title(view, tables[0]) if len(tables) == 1 else "")
     add_caption(figure, "Metrics, cost and guarantee of each protocol.")
     add_caption(figure, *dict.fromkeys(caption if notes else ()))
     keep_rows(figure, lambda: (_frame_row(t, row) for t in tables for row in t.rows))
 
 
+def _title(view: ResultsView, table: ComparisonTable) -> str:
+    labels, data = view.topology.labels, view.run.data
+    return (
+        f"Forgetting {describe_with_size(table.request, labels, data, indices=False)}"
+    )
+
+
 def _select_metrics(
     table: ComparisonTable, names: Sequence[str] | None, usual: Sequence[str]
 ) -> list[Column]:
-    known = {column.metric: column for column in table.columns}
+    known = {column.metric: column for column in table.printed_columns}
     if names is None:
         return [c for k, c in enumerate(table.columns) if k == 0 or c.metric in usual]
     validate.of_type((list, tuple), why=f"e.g. [{usual[0]!r}]", metrics=names)
@@ -218,7 +226,10 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
     return {
         "forgotten": table.what,
         "name": row.method,
-        **{column.metric: row.scores.get(column.metric) for column in table.columns},
+        **{
+            column.metric: row.scores.get(column.metric)
+            for column in table.printed_columns
+        },
         **{name: getattr(row.cost, cost[1], None) for name, cost in _COSTS.items()},
         "claim": row.statement,
         "epsilon": certificate.epsilon if certificate else None,

@@ -15,6 +15,7 @@ from dfl_unlearn.reporting.plots._style import GREY, INK
 from dfl_unlearn.reporting.plots.method_marks import guarantees_by_label, method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
+    add_caption,
     keep_rows,
     legend_below,
     resize,
@@ -76,6 +77,11 @@ def methods(view: ResultsView, figure: Figure) -> None:
     bar = partial(method_bar, GREY)
     keys = guarantees_by_label((gap.claim for gap in test.gaps), bar)
     legend_below(figure, [Patch(label=label, **bar(keys[label])) for label in keys])
+    add_caption(
+        figure,
+        "Each protocol's scores on the test set and the forget set, and its gradients. "
+        "A bar is a mean over the peers, and its line their range.",
+    )
     keep_rows(figure, lambda: _frame_rows(view, test, forget))
 
 

@@ -184,7 +184,7 @@ class EpsilonPainter:
         if self._served:
             sentences.append(
                 "Each forget set has its own account: a marker shows that of its "
-                "request, and the line the largest so far."
+                "request, and the line the largest so far, even after a retraining."
             )
         if self._is_private:
             sentences.append(

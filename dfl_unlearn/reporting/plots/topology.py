@@ -26,6 +26,7 @@ from dfl_unlearn.reporting.plots.paper.draw_topology import (
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     Rows,
+    add_caption,
     add_title,
     keep_rows,
     resize,
@@ -52,6 +53,9 @@ from dfl_unlearn.tracing.reach_time_summary import MEASURED
 _SMALL = 24  # larger networks get two rows of panels
 _MOST_PANELS = 24
 _MOST_COLUMNS = 6  # rounds, with a row per topology
+
+SHARE = "A peer's fraction is the influence on its model, divided by the sum over all."
+"""The caption's sentence on the unit of influence."""
 
 
 @plots.register("topology")
@@ -156,6 +160,8 @@ def draw_topologies(
             )
     alike = len({len(each.members) for each in networks}) == 1
     influence_colorbar(figure, grid.bar, network, grid.key, uniform=alike)
+    shown_peer = whose.replace(r"\$", "$") or " of the circled peer"
+    add_caption(figure, f"The influence{shown_peer} in selected rounds. {SHARE}")
 
     def frame_rows() -> Rows:
         for name, view in views.items():
@@ -254,13 +260,10 @@ def _source_and_headings(
     views: Mapping[str, InfluenceView],
 ) -> tuple[str, dict[str, str]]:
     """Return the source and mode if all views share them; else the headings do."""
-    peers = {
-        peer_label(v.topology.labels, v.influence().source) for v in views.values()
-    }
     whose = {}
     for name, view in views.items():
         trace = view.influence()
-        peer = min(peers) if len(peers) == 1 else trace.source
+        peer = peer_label(view.topology.labels, trace.source)
         whose[name] = escape_without_truncating(f"peer {peer}{MEASURED[trace.mode]}")
     headings = {name: escape_without_truncating(name) for name in views}
     if len(distinct := set(whose.values())) == 1:

@@ -24,6 +24,7 @@ from dfl_unlearn.reporting.plots._style import (
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
+    add_caption,
     add_title,
     keep_rows,
     legend_below,
@@ -100,6 +101,11 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     left.set_title(f"Training\n{scores.sampled}".rstrip())
     keys = guarantee_keys(one.claim for one in scores.final)
     legend_below(figure, [left.lines[0], band, *keys])
+    add_caption(figure, f"The peers' {scores.name} during training.")
+    if scores.final:
+        add_caption(
+            figure, "The second panel has the mean and the range of the final models."
+        )
     keep_rows(figure, lambda: _score_rows(scores))
 
 
@@ -155,6 +161,7 @@ def draw_accuracy_of_runs(runs: Mapping[str, TrainedRun], figure: Figure) -> Non
     axes.set_xlabel("round")
     axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
     add_title(figure, "Mean over peers during training")
+    add_caption(figure, f"The mean {axes.get_ylabel()} of each run's peers, by round.")
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "round", "mean"))
 
@@ -171,6 +178,10 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
         axes.xaxis.set_major_formatter(lambda value, _: format_bytes(value))
     axes.set_xlabel("bytes sent by all peers")
     add_title(figure, "Mean over peers against communication cost")
+    add_caption(
+        figure,
+        f"The peers' mean {axes.get_ylabel()} against the bytes that all of them sent.",
+    )
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "bytes", "mean"))
 
@@ -199,6 +210,9 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         axes.set_ylim(0, 1.08 * highest if highest > 0 else 1.0)
     axes.set_ylabel("mean squared distance")
     add_title(figure, "Consensus distance")
+    add_caption(
+        figure, "The mean squared distance of the peers' models from their average."
+    )
     legend_below(figure, keys)
     keep_rows(figure, lambda: _distance_rows(shown, view.labels))
 
@@ -213,7 +227,7 @@ def _distance_rows(shown: ConsensusCurve, names: Sequence[str]) -> Rows:
 
 def _mark_events(axes: Axes, view: ResultsView) -> None:
     """Draw a dotted line at every join and applied request; label up to six."""
-    rounds = grouped(view.run.event_marks())
+    rounds = grouped(view.run.event_marks(indices=False))
     for done, labels in rounds.items():
         axes.axvline(done, color=GREY, linestyle=":", linewidth=0.8)
         if len(rounds) <= 6:

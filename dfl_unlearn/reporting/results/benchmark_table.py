@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -29,6 +30,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     Row,
     as_verbatim,
     detail_columns,
+    table_columns,
     text_table,
 )
 from dfl_unlearn.reporting.results.influence_notes import (
@@ -105,7 +107,7 @@ class BenchmarkTable(ExportableTable):
 
     Attributes:
         view: The sweep.
-        columns: The metrics of ``to_frame``.
+        columns: The standard and the named metrics; see also ``all_columns``.
         blocks: The rows of each setting and request.
         notes: Caveats, e.g. that training had not converged.
     """
@@ -127,6 +129,23 @@ class BenchmarkTable(ExportableTable):
             view=view, columns=_columns(view, blocks), blocks=blocks, notes=notes
         )
 
+    @property
+    def printed_columns(self) -> list[Column]:
+        """The columns of the printed table, of its exports and of the report."""
+        return table_columns((block.rows for block in self.blocks), self._named_columns)
+
+    @cached_property
+    def all_columns(self) -> tuple[Column, ...]:
+        """The metrics of ``to_frame``: ``columns``, then the other printed ones."""
+        known = {column.metric for column in self.columns}
+        added = (c for c in self.printed_columns if c.metric not in known)
+        return (*self.columns, *added)
+
+    @property
+    def _named_columns(self) -> list[Column]:
+        named = {*FACTS, *_named_metrics(self.view)}
+        return [column for column in self.columns if column.metric in named]
+
     def to_frame(self, *, seeds: bool = False) -> "pd.DataFrame":
         """Return one row per setting and method.
 
@@ -140,13 +159,16 @@ class BenchmarkTable(ExportableTable):
             its deviation under ``<name>-std``; ``claim``, ``epsilon``, ``runs`` and
             ``reason``. A metric that is not finite in some runs, such as
             ``rounds-to-recover``, also has the number of others in ``<name>-count``.
+            Every printed metric is among them, and ``mia-loss-auc`` even if the table
+            shows the other attack, ``mia-reference-auc``.
             ``best`` has the metrics in which the row is best or tied, joined by spaces.
             Private runs add ``retained-epsilon``. Several seeds of a backdoor or a
             class add ``matches-retraining`` (``yes``, ``no`` or ``unclear``), and
             the differences ``signal-left`` and ``accuracy-change``, with
             half the width of their 90 % intervals under ``<name>-interval``.
             Then come each number that varies, ``peers``, ``spectral-gap`` and, with
-            metrics of influence, ``influence-mode``.
+            metrics of influence, ``influence-mode``. ``guarantee`` has the words for
+            ``claim``, and ``name`` the row's name as it is printed.
         """
         import pandas as pd
 
@@ -160,7 +182,7 @@ class BenchmarkTable(ExportableTable):
         for (block, row), best in zip(rows, self._best_metrics(), strict=True):
             record: dict[str, Any] = {"setting": block.title, **block.setting}
             record |= {"method": row.method, "world": row.world}
-            for name in (column.metric for column in self.columns):
+            for name in (column.metric for column in self.all_columns):
                 cell = row.cells.get(name, absent)
                 record |= {name: cell.mean, f"{name}-std": cell.std}
                 record |= {f"{name}-count": cell.count} if name in partial else {}
@@ -170,12 +192,17 @@ class BenchmarkTable(ExportableTable):
             records.append(record | (row.match.columns() if row.match else {}))
         frame = pd.DataFrame(records).fillna({"matches-retraining": ""})
         frame = frame.assign(**detail_columns([row for _, row in rows]))
-        return frame.assign(**self._setting_columns(rows))
+        frame = frame.assign(**self._setting_columns(rows))
+        if "name" not in frame:  # an axis may have this name
+            frame["name"] = [r.name for b in side_by_side(self.blocks) for r in b.rows]
+        return frame
 
     def _setting_columns(self, rows: Sequence[tuple[Block, Row]]) -> dict[str, Any]:
         """Return each row's numeric settings and its mode of influence."""
         columns: dict[str, Any] = {}
-        taken = {*self.view.axes, *(column.metric for column in self.columns)} - {GAP}
+        taken = {*self.view.axes, *(column.metric for column in self.all_columns)} - {
+            GAP
+        }
         for dimension in self.view.dimensions:
             if dimension.is_number and dimension.name not in taken:
                 columns[dimension.name] = [b.value(dimension, r) for b, r in rows]
@@ -188,7 +215,7 @@ class BenchmarkTable(ExportableTable):
         rows = [(block, row) for block in blocks for row in block.rows]
         frame["seed"] = [block.trials[0].seed for block, _ in rows]
         frame["requester"] = [block.requester for block, _ in rows]
-        pooled = [f"{c.metric}-{x}" for c in self.columns for x in ("std", "count")]
+        pooled = [f"{c.metric}-{x}" for c in self.all_columns for x in ("std", "count")]
         return frame.drop(columns=["best", *pooled], errors="ignore")
 
     def recovery(self) -> "pd.DataFrame":
@@ -229,20 +256,15 @@ class BenchmarkTable(ExportableTable):
             over += " and the peers forgotten in turn"
         return text_table(
             [(block.title, block.rows) for block in side_by_side(self.blocks)],
-            [
-                c
-                for c in self.columns
-                if c.metric in (*FACTS, *_named_metrics(self.view))
-            ],
+            self._named_columns,
             self.notes,
             over="" if over == "1 seed" else over,
             metrics=metrics,
-            printed=printed,
         )
 
     def _best_metrics(self) -> Iterator[list[str]]:
         """Yield the metrics that are marked in each row."""
-        names = [column.metric for column in self.columns]
+        names = [column.metric for column in self.all_columns]
         for block, best in zip(
             side_by_side(self.blocks), self._text_table(names).best, strict=True
         ):

@@ -72,8 +72,6 @@ FACTS = (
     "retain-contains-owner",
 )
 RECOVERY = "rounds-to-recover"
-AGAINST_RETRAINING = (CHANCE, "gap", RECOVERY)
-"""The standard metrics that need a retrained reference, besides the attack."""
 REFERENCES: Mapping[World, str] = {"before": "before", "reference": "retrained"}
 """Names of the rows that are no protocol's."""
 VERDICT = (
@@ -351,6 +349,21 @@ class Row:
         return [attempt for trial in own if (attempt := trial.judged_attempt)]
 
     @property
+    def name(self) -> str:
+        """Its first cell in the printed table."""
+        if self.world == "after":
+            return with_method_names(self.method)
+        return f"({self.method})"
+
+    @property
+    def protocol(self) -> str:
+        """``method``, or the protocol's label if the user gave it another name."""
+        if not self.attempts or self.method == NOISE_FLOOR:
+            return self.method
+        label = self.attempts[0].label
+        return self.method if self.method.partition(" ")[0] == label else label
+
+    @property
     def outcome(self) -> Outcome | None:
         """The protocol's outcome, in a comparison of one run."""
         return self.trials[0].outcome if self.attempts else None
@@ -392,10 +405,15 @@ class Row:
         return self._combined.retained_epsilon
 
     @property
+    def words(self) -> str:
+        """``statement`` as text; without a request, the privacy of training."""
+        return self._combined.words if self.attempts or self.is_training else ""
+
+    @property
     def guarantee(self) -> str:
         """``statement``, ``epsilon`` and any incomplete outcome as text."""
         if not self.attempts:
-            return self._combined.words if self.is_training else ""
+            return self.words
         states = {attempt.status for attempt in self.attempts} - {"complete"}
         words = [self.statement.with_epsilon(self.epsilon)]
         if self.claim != "pending":
@@ -520,7 +538,7 @@ def detail_columns(rows: Sequence[Row]) -> dict[str, list[Any]]:
     flags = [row.time_is_lower_bound for row in rows]
     if any(flags):
         columns[LOWER_BOUND] = flags
-    return columns | {"guarantee": [str(row.statement) for row in rows]}
+    return columns | {"guarantee": [row.words for row in rows]}
 
 
 def cost_scores(cost: Cost) -> dict[str, float]:
@@ -547,6 +565,33 @@ def row_legend(rows: Sequence[Row]) -> dict[str, str]:
     return terms
 
 
+def table_columns(
+    sections: Iterable[Sequence[Row]], named: Iterable[Column]
+) -> list[Column]:
+    """Return the columns of the printed table, from which all other outputs start.
+
+    These are the standard columns that were measured, and those that are ``named``. Of
+    the two membership attacks, a section has the one that suits its request.
+    """
+    requested = {column.metric: column for column in named}
+    rows = [row for own in sections for row in _with_one_attack(own, requested)]
+    columns = _measured_columns(rows, requested)
+    return [c for c in columns if c.metric != RECOVERY or RECOVERY in requested]
+
+
+def _measured_columns(
+    rows: Sequence[Row], requested: Mapping[str, Column]
+) -> list[Column]:
+    """Return every column in which some row has a value, in display order."""
+    added = (
+        column
+        for name, column in requested.items()
+        if name not in COLUMNS or name in FACTS or not registry.is_built_in(name)
+    )
+    known = {column.metric: column for column in (*_METRICS, *added, *COSTS)}
+    return [known[name] for name in known if any(name in row.cells for row in rows)]
+
+
 def text_table(
     sections: Sequence[tuple[str, Sequence[Row]]],
     named: Iterable[Column],
@@ -555,7 +600,6 @@ def text_table(
     over: str = "",
     metrics: Iterable[str] | None = None,
     reference: Row | None = None,
-    printed: bool = False,
 ) -> TextTable:
     """Return the table that is printed and exported.
 
@@ -564,40 +608,29 @@ def text_table(
         named: Columns to show, where measured, in addition to the standard ones.
         notes: Caveats.
         over: What the runs of a row are, e.g. ``3 seeds``; "" for a single run.
-        metrics: The columns to keep, by metric name; None keeps all.
+        metrics: The columns to keep, by metric name; None gives ``table_columns``.
         reference: The retrained model's row, which the only section may leave out.
-        printed: Whether to shorten it for reading, unlike an export.
     """
     requested = {column.metric: column for column in named}
+    rows = [row for _, section in sections for row in section]
     if metrics is None:
+        columns = table_columns((own for _, own in sections), requested.values())
         sections = [
             (title, _with_one_attack(own, requested)) for title, own in sections
         ]
-    rows = [row for _, section in sections for row in section]
-    added = (
-        column
-        for name, column in requested.items()
-        if name not in COLUMNS or name in FACTS or not registry.is_built_in(name)
-    )
-    measured = {
-        column.metric: column
-        for column in (*_METRICS, *added, *COSTS)
-        if any(column.metric in row.cells for row in rows)
-    }
-    if printed and metrics is None and RECOVERY not in requested:
-        measured.pop(RECOVERY, None)
-    chosen = list(measured if metrics is None else metrics)
-    chosen = [metrics] if isinstance(metrics, str) else chosen
-    for name in chosen:
-        validate.one_of(tuple(measured), metrics=name)
-    columns = [measured[name] for name in chosen]
+        rows = [row for _, section in sections for row in section]
+    else:
+        measured = {c.metric: c for c in _measured_columns(rows, requested)}
+        names = [metrics] if isinstance(metrics, str) else list(metrics)
+        for name in names:
+            validate.one_of(tuple(measured), metrics=name)
+        columns = [measured[name] for name in names]
+    chosen = [column.metric for column in columns]
     details = details_of(rows)
     judged = metrics is None and any(row.match for row in rows)
 
     def cells(row: Row, retrained: Scores) -> list[str]:
-        name = (
-            with_method_names(row.method) if row.world == "after" else f"({row.method})"
-        )
+        name = row.name
         if not row.runs:  # a note gives the details
             return [name, Note.of(row.reason).short]
         texts = {column: row.text(column) for column in columns}
@@ -755,7 +788,7 @@ def _best_cells(
         for k, row in enumerate(rows)
         if row.world == "after"
         and row.runs
-        and competes(row.method)
+        and competes(row.protocol)
         and not row.is_setting
     }
     floor = next((row.cells for row in rows if row.method == NOISE_FLOOR), {})

@@ -334,6 +334,8 @@ def with_correction_notes(trial: T, folder: Path, record: Mapping[str, Any]) -> 
 
     ``folder`` is the case's, and ``record`` the trial's ``outcome.json``.
     """
+    if not (folder / "manifest.json").is_file():  # tables need only a case's results
+        return trial
     manifest = RunFolder(folder).read_json("manifest.json")
     result, version = StoredResult(trial, manifest, record), written_by(manifest)
     is_older = version < parse_version(__version__)

@@ -26,7 +26,8 @@ _LEGEND = {
     "against an observer of all messages",
     "forgotten": "number of its samples that requests have removed",
     "budget left": "the least ε that is left in any account of its samples",
-    "guarantee": "the weakest guarantee of its forgotten samples, as it stands now",
+    "guarantee": "the weakest guarantee that its requests were given, lowered if a "
+    "later event has ended it",
 }
 
 
@@ -41,6 +42,7 @@ class PeerPrivacy:
     epsilon: float | None
     delta: float | None
     budget_left: float
+    later_retraining: str = ""
 
     def cells(self) -> list[str]:
         """Return the printed cells; no bound is rounded in the peer's favour."""
@@ -81,12 +83,22 @@ class PeerPrivacyTable:
             ledger=run.ledger,
             requests=list(zip(run.carried_out, certificates, strict=True)),
         )
-        retrainings = [
-            f"{_title(past, run.topology.labels)}: {clause}."
+        clauses = [
+            (past, clause)
             for number, past in enumerate(run.carried_out)
             if (clause := later_retraining(run, number, certificates))
         ]
-        return replace(table, notes=(*table.notes, *_first_notes(retrainings)))
+        rows = []
+        for peer, row in enumerate(table.rows):
+            own = (
+                f"{x.request_id}: {clause}" for x, clause in clauses if peer in x.rows
+            )
+            rows.append(replace(row, later_retraining="; ".join(own)))
+        labels = run.topology.labels
+        notes = [f"{_title(past, labels)}: {clause}." for past, clause in clauses]
+        return replace(
+            table, rows=tuple(rows), notes=(*table.notes, *_first_notes(notes))
+        )
 
     @classmethod
     def of_records(
@@ -124,9 +136,12 @@ class PeerPrivacyTable:
                 epsilon = max(claim.epsilon or 0.0 for claim in claims)
                 delta = max(claim.delta or 0.0 for claim in claims)
             owner = f"peer:{peer}"
-            limits = [left.get(owner), ledger.budget.cap(owner, "public")]
-            if peer not in emptied:
-                limits.append(left.get(EVERYONE))
+            # Forgetting samples does not return what training has spent on them.
+            limits = (
+                left.get(EVERYONE),
+                left.get(owner),
+                ledger.budget.cap(owner, "public"),
+            )
             rows.append(
                 PeerPrivacy(
                     name=name,
@@ -158,6 +173,7 @@ class PeerPrivacyTable:
                 "claim": row.guarantee.status,
                 "epsilon": row.epsilon,
                 "delta": row.delta,
+                "later-retraining": row.later_retraining,
             }
             for row in self.rows
         ]
@@ -178,6 +194,8 @@ class PeerPrivacyTable:
               stands now, in words and as a status; "" without a request.
             - ``epsilon`` and ``delta``: the largest of these guarantees; NaN unless all
               of them hold.
+            - ``later-retraining``: for each of its requests, whether the retraining for
+              a later one covers it too; ``guarantee`` does not count that.
         """
         import pandas as pd
 

@@ -9,18 +9,20 @@ from dataclasses import dataclass, replace
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.request_description import describe_arrival, describe_request
+from dfl_unlearn.data.request_description import describe_with_size
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.evaluation.peer_sample import sample_notes
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.evaluation.twin.controls import control_metrics
 from dfl_unlearn.reporting.results.comparison_rows import (
+    COSTS,
     FACTS,
     GRADED,
     Column,
     Row,
     as_verbatim,
+    table_columns,
     text_table,
 )
 from dfl_unlearn.reporting.results.measured_trials import measured_trials
@@ -78,13 +80,18 @@ class ComparisonTable:
         """The rows to display: no reference if a retraining protocol repeats it."""
         return without_repeated_reference(self.rows)
 
+    @property
+    def printed_columns(self) -> tuple[Column, ...]:
+        """``columns``, then the other metrics of the printed table, such as the gap."""
+        known = {column.metric for column in (*self.columns, *COSTS)}
+        printed = table_columns([self.displayed_rows], self.columns)
+        return (*self.columns, *(c for c in printed if c.metric not in known))
+
     def to_text_table(
         self,
         title: str,
         missing: Sequence[Row] = (),
         metrics: Iterable[str] | None = None,
-        *,
-        printed: bool = True,
     ) -> TextTable:
         """Return the text table; ``missing`` are the protocols without a result."""
         sections = [(title, (*self.displayed_rows, *missing))]
@@ -94,7 +101,6 @@ class ComparisonTable:
             self.notes,
             metrics=metrics,
             reference=self.reference,
-            printed=printed,
         )
 
     @property
@@ -162,6 +168,7 @@ def comparison_tables(
     view: ResultsView, *, also: Sequence[str] = ()
 ) -> tuple[ComparisonTable, ...]:
     """Return one table per forget request; the rows have the metrics ``also`` too."""
+    also = (*view.further_metrics, *also)
     forget_score, *scores = (
         f"{part}-{view.run.score}" for part in ("forget", "test", "retain")
     )
@@ -196,12 +203,7 @@ def _build_table(
     run, rows = view.run, merge_trials(trials)
     if rows[0].world != "before":
         rows = (reference_row(trials, "before")[0], *rows)
-    what = describe_request(request.undated, run.topology.labels, run.data)
-    if request.kind in ("peer", "class") and not request.is_nothing:
-        count = request.size(run.data)
-        what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
-        what += f"{count:,} sample{'' if count == 1 else 's'})"
-    what += describe_arrival(request.round)
+    what = describe_with_size(request, run.topology.labels, run.data)
     measured = {metric for trial in trials for metric in trial.scores["after"]}
     measured |= rows[0].cells.keys() & {*INFLUENCE_METRICS, GAP}
     shown = [column for column in columns if column.metric in measured]

@@ -177,6 +177,11 @@ class ResultsView:
         return format_peer(self.topology.labels, peer)
 
     @property
+    def further_metrics(self) -> tuple[str, ...]:
+        """What its tables measure besides the scores and the ``shown_metrics``."""
+        return ()
+
+    @property
     def certificates(self) -> tuple[Certificate | None, ...]:
         """One per outcome; None if the protocol gives no certificate."""
         return tuple(outcome.certificate for outcome in self.outcomes)

@@ -81,6 +81,11 @@ class StudyNames:
         keys = (_key(form.value) for form in self._protocols(case))
         return [(self._labels[key], self._methods[key]) for key in keys]
 
+    def given_methods(self, case: Case) -> dict[str, str]:
+        """Return the user's name for each protocol of a case that has one, by label."""
+        named = (form for form in self._protocols(case) if form.name)
+        return {self._labels[_key(form.value)]: form.name for form in named}
+
     def setting(self, case: Case) -> dict[str, str]:
         """Return a case's value on each other axis; other values have other texts."""
         return {a: names[_key(case.point[a])] for a, names in self._values.items()}

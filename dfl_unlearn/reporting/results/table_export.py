@@ -17,7 +17,7 @@ class ExportableTable(ABC):
     def _text_table(
         self, metrics: Iterable[str] | None = None, *, printed: bool = False
     ) -> TextTable:
-        """Return the table, with all columns or those of ``metrics``."""
+        """Return the table; only its title may depend on whether it is ``printed``."""
 
     @abstractmethod
     def _crashed(self) -> Sequence[str]:
@@ -48,7 +48,7 @@ class ExportableTable(ABC):
         Args:
             path: A file to write it to as well, or None.
             metrics: The columns to keep, by metric name and in this order; None keeps
-                all. The guarantee always stays.
+                the printed ones. The guarantee always stays.
             names: New names of rows by their printed names, as plain text, e.g.
                 ``{"fine-tune": "Fine-tuning", "before": "Original"}``.
             document: Whether to return a whole document that ``pdflatex`` compiles.

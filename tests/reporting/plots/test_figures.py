@@ -280,8 +280,8 @@ def test_figures_name_peers_with_letters_that_their_font_has():
 
     labels = ("bob", "José", "東京", "한", "4")
     assert [peer_label(labels, peer) for peer in range(5)] == [
-        "0 (bob)",
-        "1 (José)",
+        "bob",
+        "José",
         "2",
         "3",
         "4",

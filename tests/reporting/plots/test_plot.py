@@ -71,7 +71,7 @@ def test_figures_follow_the_chosen_peer(run):
         )
     for name in ("influence-hops", "influence-front", "dilution"):
         figure = plot(run, name, peer="bob")
-        assert "peer 1 (bob)" in figure.get_suptitle()
+        assert "peer bob" in figure.get_suptitle()
         assert not figure.frame().equals(plot(run, name).frame())
 
 

@@ -108,6 +108,7 @@ def test_every_built_in_metric_has_a_direction_or_ranks_nothing():
     own = [m for m in metrics if metrics.get(m).__module__.startswith("dfl_unlearn.")]
     assert {metric for metric in own if direction_of(metric) is None} == {
         *("epsilon-spent", "pairwise-epsilon", "farthest-epsilon", "spectral-gap"),
+        *("aligned-influence", "influence-rounding-floor", "effect-rounding-floor"),
         *(
             "auc-chance-margin",
             "consensus-distance",

@@ -112,7 +112,7 @@ def _setup_line(view: ResultsView) -> Html:
 
 def _comparison_block(view: ResultsView, table: ComparisonTable) -> Html:
     lead = text_formatting.as_sentence(table.finding)
-    head = ["model", *(c.title for c in (*table.columns, *COSTS))]
+    head = ["model", *(c.title for c in (*table.printed_columns, *COSTS))]
     head += [detail.title for detail in details_of(table.rows)]
     rows = (_comparison_row_cells(table, row) for row in table.displayed_rows)
     notes = (*_departure_notes(view, table), *table.notes)
@@ -139,7 +139,7 @@ def _emphasize_percentages(sentence: str) -> Html:
 def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
     scores = [
         _score_cell(column, row.scores.get(column.metric), first=k == 0)
-        for k, column in enumerate(table.columns)
+        for k, column in enumerate(table.printed_columns)
     ]
     scores += [h.as_html(row.text(column)) for column in COSTS]
     scores += [h.as_html(detail.text(row)) for detail in details_of(table.rows)]
@@ -179,7 +179,9 @@ def _departure_notes(view: ResultsView, table: ComparisonTable) -> list[str]:
 
 
 def _legend(table: ComparisonTable) -> Html:
-    terms = [(column.title, column.meaning) for column in (*table.columns, *COSTS)]
+    terms = [
+        (column.title, column.meaning) for column in (*table.printed_columns, *COSTS)
+    ]
     if any(row.time_is_lower_bound for row in table.rows):
         terms.append(("≥", f"a lower bound on a protocol's time: {LOWER_BOUND_REASON}"))
     terms += row_legend(table.displayed_rows).items()

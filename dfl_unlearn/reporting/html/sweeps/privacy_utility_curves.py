@@ -81,7 +81,7 @@ def _panel_variant(sweep: SweepLines, panel: PrivacyPanel) -> dict[str, Any]:
         reference_line(series, GREY, digits, "dot") | {"visible": "legendonly"}
         for series in panel.before
     ]
-    data += [_trace(curve, sweep.styles[curve.protocol]) for curve in panel.curves]
+    data += [_trace(curve, sweep.styles[curve.method]) for curve in panel.curves]
     layout = layout_with_legend_below(
         xaxis=axis(f"{scale.name} (smaller is stronger)", type="log", domain=[0, 1]),
         yaxis=axis(panel.first.metric.replace("-", " "), tickformat=ticks),

@@ -14,7 +14,7 @@ from matplotlib.transforms import Bbox
 from numpy.typing import NDArray
 from scipy.spatial import KDTree
 
-from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn._core.peer_names import peer_labels, peer_numbers
 from dfl_unlearn.reporting.plots._style import INFLUENCE, INK
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import has_glyphs
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
@@ -30,6 +30,7 @@ from dfl_unlearn.topology.positions import node_position
 _LOG = logging.getLogger(__name__)
 _LABELLED = 64
 _ALL_NAMED = 12
+_MOST_DIGITS = 2  # that fit into a node
 _KAMADA = 100
 _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
@@ -214,7 +215,7 @@ def draw_coloured_topology(
     highest ``priority`` is on top, by default the darkest.
     """
     n, edges, half = network.n, network.edges, 36 * np.array(inches)
-    labels = peer_labels(network.labels)
+    numbers, labels = _inner_and_outer_texts(network.labels)
     largest = scale_length_to_font(19 if named else 14)
     dot = float(np.clip(np.sqrt(1.1 * half.prod() / n), 2, largest))
     for_names = min(1.6 * small_font_size(), 0.12 * half.min()) if any(labels) else 0
@@ -247,6 +248,7 @@ def draw_coloured_topology(
     axes.set_axis_off()
     size = min(0.6 * dot, scale_length_to_font(9))
     numbered = (sizes > 0.8 * dot) & (n <= _LABELLED and size >= _TINY)
+    numbered &= np.array(numbers) != ""
     look: Any = {"ha": "center", "in_layout": False, "zorder": 5}
     if n <= _ALL_NAMED:
         marked = [*marked, *(i for i in range(n) if labels[i])]
@@ -254,8 +256,8 @@ def draw_coloured_topology(
     for i in dict.fromkeys([*marked, *(range(n) if named and n <= _LABELLED else ())]):
         if labels[i] and has_glyphs(labels[i]):
             names[i] = labels[i]
-        elif i in marked and not numbered[i]:
-            names[i] = str(i)
+        elif i in marked and numbers[i] and not numbered[i]:
+            names[i] = numbers[i]
     taken = []
     for i, name, box in _place_names(names, marked, at, sizes, half):
         taken.append(box)
@@ -269,12 +271,21 @@ def draw_coloured_topology(
             start = at[i] + (end - at[i]) * sizes[i] / 2 / length
             axes.plot(*np.stack([start, end], axis=1) / unit, c=INK, lw=0.5, zorder=3)
     for i in np.flatnonzero(numbered).tolist():
-        if not (box := _text_box(at[i], str(i), size)).count_overlaps(taken):
+        if not (box := _text_box(at[i], numbers[i], size)).count_overlaps(taken):
             taken.append(box)
             ink = "white" if is_dark(colours[i]) else INK
             axes.text(
-                x[i], y[i], str(i), size=size, c=ink, va="center_baseline", **look
+                x[i], y[i], numbers[i], size=size, c=ink, va="center_baseline", **look
             )
+
+
+def _inner_and_outer_texts(labels: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the number within each node, and the name beside it; either may be ""."""
+    numbers, names = peer_numbers(labels), peer_labels(labels)
+    if len(labels) <= _LABELLED and max(map(len, numbers)) > _MOST_DIGITS:
+        return [""] * len(labels), list(labels)
+    pairs = zip(names, numbers, strict=True)
+    return numbers, ["" if name == number else name for name, number in pairs]
 
 
 def _place_names(

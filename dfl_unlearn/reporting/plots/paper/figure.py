@@ -70,10 +70,10 @@ _VECTOR_STYLE: Any = {key: STYLE[key] for key in ("svg.hashsalt", "pdf.fonttype"
 class PaperFigure(Figure):
     """The Matplotlib figure that ``plot`` returns, with ``save`` and ``frame``.
 
-    Plots of training and of influence have an empty caption. In the frame of
-    ``unlearning``, a departed peer's value is NaN. In that of ``privacy-utility``,
-    ``drawn_at`` is the plotted ε, and ``epsilon`` is empty unless it is guaranteed. A
-    sweep's frame has ``retrained`` even where the equal curve of ``retrain`` hides it.
+    In the frame of ``unlearning``, a departed peer's value is NaN. In that of
+    ``privacy-utility``, ``drawn_at`` is the plotted ε, and ``epsilon`` is empty unless
+    it is guaranteed. A sweep's frame has ``retrained`` even where the equal curve of
+    ``retrain`` hides it.
 
     Attributes:
         caption: What the figure shows and its caveats, for the text below it.

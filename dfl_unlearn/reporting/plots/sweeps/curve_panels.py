@@ -243,7 +243,7 @@ class _Painter:
         self, curve: SweepCurve, value: str, dashes: Any
     ) -> tuple[MethodStyle, dict[str, Any]]:
         """Return the marker and the line of a curve, and add its legend entries."""
-        style = self.sweep.styles[curve.protocol]
+        style = self.sweep.styles[curve.method]
         if curve.world != "after":
             style = MethodStyle(GREY, "circle")
         if value:
@@ -300,6 +300,7 @@ def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
                 "panel": panel,
                 "series": curve.name,
                 **line.setting,
+                "protocol": line.setting["protocol"] and line.group[1],
                 **({scale.axis: scale.value_at(curve.x[k])} if curve.x else {}),
                 "metric": line.metric,
                 "mean": value.mean,

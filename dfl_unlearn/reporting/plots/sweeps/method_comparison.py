@@ -96,7 +96,7 @@ def sweep_comparison(
     blocks = side_by_side(selected_blocks(table, where))
     if blocks and blocks[0].rows[0].is_setting:
         table = replace(table, blocks=tuple(blocks))
-        metrics = metrics or [column.metric for column in table.columns]
+        metrics = metrics or [column.metric for column in table.printed_columns]
     if not blocks or not table.columns:
         raise MissingInputError(
             "comparison: needs a complete case with a protocol, got none; run the "
@@ -163,17 +163,19 @@ def _select_columns(
     metrics: Sequence[str] | None,
     most: int,
 ) -> list[Column]:
-    known = {column.metric: column for column in table.columns}
+    known = {column.metric: column for column in table.all_columns}
     if metrics is not None:
         check_metrics(metrics, list(known))
         return [known[name] for name in metrics]
     rows = [row for block in blocks for row in block.rows]
     measured = [
-        c for c in table.columns if any(math.isfinite(_mean(r, c)) for r in rows)
+        c
+        for c in table.printed_columns
+        if any(math.isfinite(_mean(r, c)) for r in rows)
     ]
     usual = [c for start in _USUAL for c in measured if c.metric.startswith(start)]
     chosen = (usual or table.columns)[: max(most, 2)]
-    return [column for column in table.columns if column in chosen]
+    return [column for column in table.all_columns if column in chosen]
 
 
 def _axis_label(column: Column, mode: str) -> str:

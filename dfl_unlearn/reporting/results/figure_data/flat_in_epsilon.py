@@ -11,6 +11,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
     SummaryLine,
     SweepLines,
+    common_name,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     panels_with_epsilon,
@@ -38,7 +39,7 @@ def flat_line_notes(curves: Iterable[Sequence[SummaryLine]]) -> list[str]:
     flat: dict[tuple[str, str], list[Sequence[SummaryLine]]] = {}
     settings = Counter[str]()
     for points in curves:
-        protocol = points[0].group[1]
+        protocol = common_name(points)
         settings[protocol] += 1
         if reason := _reason(points):
             flat.setdefault((protocol, reason), []).append(points)

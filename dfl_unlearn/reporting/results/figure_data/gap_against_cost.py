@@ -93,7 +93,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
     whole = {block.title: block for block in table.blocks}
     for block in selected_blocks(table, where):
         rows = (row for row in whole[block.title].rows if row.method != NOISE_FLOOR)
-        by_method = {method_of(row.method): row for row in rows}
+        by_method = {method_of(row.protocol): row for row in rows}
         scores = {name: row.scores for name, row in by_method.items()}
         retrain = scores.get("retrain", {})
         if "gap" not in retrain:
@@ -104,7 +104,8 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
         lines: dict[str, list[CostPoint]] = {}
         for row in block.rows:
             name = method_of(row.method)
-            if row.world == "after" and "gap" in row.scores and name != "retrain":
+            is_rival = row.world == "after" and method_of(row.protocol) != "retrain"
+            if is_rival and "gap" in row.scores:
                 cost = row.scores[gradients] / max(1, retrain[gradients])
                 point = CostPoint(cost, row.scores["gap"], row.statement)
                 lines.setdefault(name, []).append(point)

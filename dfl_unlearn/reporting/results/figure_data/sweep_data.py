@@ -118,6 +118,7 @@ class SummaryLine:
         worlds: The values under ``before``, ``after`` and ``reference``, if present.
         note: Why values are withheld, or "".
         influence_mode: The modes behind a metric of influence, or "".
+        name: The user's name for the protocol, or else its label.
     """
 
     group: Group
@@ -128,6 +129,7 @@ class SummaryLine:
     unit: str
     worlds: Mapping[World, SeedStatistics]
     note: str
+    name: str
     influence_mode: str = ""
 
     @property
@@ -153,6 +155,11 @@ class SweepCurve:
     def protocol(self) -> str:
         """The protocol of the first line."""
         return self.lines[0].group[1]
+
+    @property
+    def method(self) -> str:
+        """What chooses its style: the name of all lines, or else the protocol."""
+        return common_name(self.lines)
 
     @property
     def values(self) -> list[SeedStatistics]:
@@ -211,6 +218,11 @@ class SweepLines:
         return {axis: self._names.in_figures(axis) for axis in self.view.axes}
 
     @cached_property
+    def _given_methods(self) -> dict[Place, dict[str, str]]:
+        places = self.points_by_case
+        return {places[c.name]: self._names.given_methods(c) for c in self.view.cases}
+
+    @cached_property
     def setting_axes(self) -> tuple[int, ...]:
         """Indices of the axes whose values get their own panels in reports.
 
@@ -230,7 +242,8 @@ class SweepLines:
     @cached_property
     def styles(self) -> Mapping[str, MethodStyle]:
         """The colour and marker of each protocol, whatever ``where`` selects."""
-        return method_styles(line.group[1] for line in self._all_lines)
+        by_label = method_styles(line.group[1] for line in self._all_lines)
+        return by_label | method_styles(line.name for line in self._all_lines)
 
     def axis_name(self, axis: str) -> str:
         """Return the display name of an axis or a dimension."""
@@ -287,7 +300,15 @@ class SweepLines:
         lines = self._all_lines
         if where.keys() - {*self.axes, "protocol", "request"}:
             lines = tuple(map(self.expanded, lines))
-        kept = matching([line.setting for line in lines], where)
+        wanted = where.get("protocol", ())
+        wanted = wanted if isinstance(wanted, list | tuple) else [wanted]
+        settings = [
+            {**line.setting, "protocol": line.name}
+            if line.name in wanted
+            else line.setting
+            for line in lines
+        ]
+        kept = matching(settings, where)
         return tuple(compress(self._all_lines, kept))
 
     def recorded_costs(self, metric: str) -> list[SummaryLine]:
@@ -354,6 +375,7 @@ class SweepLines:
             unit=last["unit"],
             worlds=worlds,
             note=next((row["note"] for row in reversed(rows) if row["note"]), ""),
+            name=self._given_methods[place].get(protocol, protocol),
             influence_mode=last.get(INFLUENCE_MODE, ""),
         )
 
@@ -411,6 +433,12 @@ class SweepLines:
         frame = self.view.networks
         families = zip(frame["family"], frame["peers"].tolist(), strict=True)
         return dict(zip(self._points_of_rows(frame), families, strict=True))
+
+
+def common_name(lines: Sequence[SummaryLine]) -> str:
+    """Return the name that a protocol's lines share, or else its label."""
+    names = {line.name for line in lines}
+    return names.pop() if len(names) == 1 else lines[0].group[1]
 
 
 def other_axes(sweep: SweepLines) -> list[str]:

@@ -20,6 +20,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
     SweepCurve,
     SweepLines,
+    common_name,
     format_axis_values,
     other_axes,
 )
@@ -252,6 +253,8 @@ def shown_lines(
             replace(line, setting={**line.setting, "protocol": ""})
             for line in sweep.once_per_training(lines)
         ]
+    else:
+        lines = _with_given_names(lines, are_apart=not is_over_protocols)
     for world in _PREFERRED:
         if any(world in line.worlds for line in lines):
             return world, lines
@@ -264,6 +267,19 @@ def shown_lines(
         f"{metric}: must be measured in a complete case, got no value; list it under "
         "evaluation.metrics and run the sweep"
     )
+
+
+def _with_given_names(
+    lines: list[SummaryLine], *, are_apart: bool
+) -> list[SummaryLine]:
+    """Call protocols as the user does; variants along a curve keep their label."""
+    by_label = grouped((line.group[1], line) for line in lines)
+    shared = {label: common_name(own) for label, own in by_label.items()}
+    names = (line.name if are_apart else shared[line.group[1]] for line in lines)
+    return [
+        replace(line, setting={**line.setting, "protocol": name})
+        for line, name in zip(lines, names, strict=True)
+    ]
 
 
 def distinguishing_axes(

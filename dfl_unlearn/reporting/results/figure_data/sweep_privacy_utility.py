@@ -26,6 +26,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
     SweepCurve,
     SweepLines,
+    common_name,
     other_axes,
 )
 from dfl_unlearn.reporting.results.table_notes import join_names
@@ -69,7 +70,7 @@ class PrivacyPanel(CurveLayer):
         paths, ends = [], (self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3)
         levels: dict[float, list[str]] = {}
         for name, lines in self.lines_by_protocol.items():
-            if name.startswith(BASELINES):
+            if lines[0].group[1].startswith(BASELINES):
                 continue
             lines = [line for line in lines if world in line.worlds]
             means = [float(f"{line.worlds[world].mean:.6g}") for line in lines]
@@ -153,7 +154,7 @@ def utility_vs_epsilon_panels(
     for setting in settings:
         curves = []
         for key, lines in series.items():
-            name = " ".join(key) if several else key[0]
+            name = f"{common_name(lines)} {key[1]}" if several else common_name(lines)
             own = _lines_for_setting(lines, chosen, setting, settings)
             fixed = varied[key].fixed if key in varied else ()
             curves += _distinct_protocol_curves(name, own, fixed)

@@ -1,0 +1,49 @@
+"""Small comparisons and studies, for tests that compare all their outputs."""
+
+from functools import cache
+
+import networkx as nx
+
+import dfl_unlearn as dfl
+
+# The names are numbers, and none is its peer's index.
+GRAPH = nx.Graph([(11, 12), (12, 13), (13, 14), (14, 15), (15, 12)])
+ROUNDS = 8
+PROTOCOLS = ("fine-tune", "newton-fisher", "salun")
+REQUESTS = {
+    "samples": dfl.ForgetRequest.samples("13", fraction=0.3),
+    "peer": dfl.ForgetRequest.whole_peer("13"),
+    "class": dfl.ForgetRequest.class_(1),
+}
+AXES = {
+    1: {"rounds": [4, ROUNDS]},
+    2: {"rounds": [4, ROUNDS], "learning_rate": [0.05, 0.4]},
+}
+
+
+@cache
+def data():
+    return dfl.PeerData.load("digits", peers=5, partition="dirichlet")
+
+
+@cache
+def trained():
+    return dfl.simulate(GRAPH, data(), "logistic", rounds=ROUNDS)
+
+
+@cache
+def comparison(kind):
+    return dfl.compare(trained(), REQUESTS[kind], PROTOCOLS)
+
+
+def study(kind, axes, folder):
+    return dfl.benchmark(
+        GRAPH,
+        data(),
+        request=REQUESTS[kind],
+        protocols={"Baseline": "fine-tune", "Ours": "newton-fisher", "Gold": "retrain"},
+        seeds=[0, 1],
+        jobs=1,
+        folder=folder,
+        **AXES[axes],
+    )

@@ -1,0 +1,128 @@
+"""Every printed cell is in the frame, and every export has the printed columns."""
+
+import html
+import re
+from decimal import Decimal
+
+import pandas as pd
+import pytest
+from reporting.shown_results import AXES, REQUESTS, comparison, study
+
+import dfl_unlearn as dfl
+from dfl_unlearn.reporting.results.text_table_formats import escape_latex
+
+pytestmark = pytest.mark.long
+
+METRICS = {
+    "forgotten-class accuracy (%)": "test-accuracy-gone",
+    **{f"{x} accuracy (%)": f"{x}-accuracy" for x in ("forget", "test", "retain")},
+    "MIA AUC": "mia-loss-auc",
+    "MIA AUC (ref.)": "mia-reference-auc",
+    "gap to retraining (%)": "gap",
+    "left (points)": "signal-left",
+    "accuracy (points)": "accuracy-change",
+}
+OF_A_COMPARISON = {
+    **METRICS,
+    **{"gradients": "gradients", "bytes": "bytes"},
+    **{"peers": "computing-peers", "time": "simulated-seconds"},
+}
+OF_A_STUDY = {
+    **METRICS,
+    **{"gradients": "cost-gradient-evaluations", "bytes": "cost-payload-bytes"},
+    **{"peers": "cost-computing-peers", "time": "cost-simulated-seconds"},
+}
+NUMBER = re.compile(r"([-+]?[\d,]+(?:\.\d+)?(?:e[-+]\d+)?) ?([kM]?)")
+
+
+def assert_rounds_to(value, text, *, is_percent):
+    """Check that a printed number is a value, to half of its last digit."""
+    digits, prefix = NUMBER.match(text).groups()
+    number = Decimal(digits.replace(",", ""))
+    unit = {"": 1, "k": 1e3, "M": 1e6}[prefix] / (100 if is_percent else 1)
+    last_digit = 10.0 ** number.as_tuple().exponent * unit
+    assert value == pytest.approx(float(number) * unit, abs=0.501 * last_digit), text
+
+
+def assert_row(head, cells, record, columns):
+    assert cells[0] == record["name"]
+    for title, cell in zip(head[1:], cells[1:], strict=True):
+        if title == "guarantee":
+            words, _, epsilon = cell.partition(", ε = ")
+            assert words == record["guarantee"]
+            if epsilon:
+                assert float(epsilon) == pytest.approx(record["epsilon"], rel=1e-5)
+        elif title == "matches retraining":
+            assert cell == record["matches-retraining"]
+        elif not cell:
+            assert pd.isna(record[columns[title]])
+        else:
+            name, is_percent = columns[title], title.endswith(("(%)", "(points)"))
+            mean, _, spread = cell.partition(" ± ")
+            assert_rounds_to(record[name], mean, is_percent=is_percent)
+            if spread:
+                suffix = "-interval" if title.endswith("(points)") else "-std"
+                assert_rounds_to(record[name + suffix], spread, is_percent=is_percent)
+
+
+def markdown_rows(result):
+    lines = (x for x in result.to_markdown().splitlines() if x.startswith("| "))
+    cells = (re.sub(r"[*\\]", "", line)[2:-2].split(" | ") for line in lines)
+    return [[cell.strip() for cell in row] for row in cells if row[0] != "---"]
+
+
+def printed_rows(result):
+    """Return the titles and rows, after checking that all texts show exactly these."""
+    table = result._text_table(printed=True)
+    rows = [list(row) for _, own in table.sections for row in own]
+    printed = " ".join(str(result).replace("*", "").split())
+    assert all(cell in printed for row in rows for cell in row)
+    head, *exported = markdown_rows(result)
+    assert head == list(table.head)
+    assert [row for row in exported if row != head] == rows
+    latex = re.sub(r"\\textbf\{(.*?)\}", r"\1", result.to_latex())
+    for row in rows:
+        cells = (escape_latex(cell.replace(" ± ", "±")) for cell in row)
+        assert " & ".join(cells) + r" \\" in latex
+    return head, rows
+
+
+def report_rows(path):
+    """Return the rows of all tables of a report, as lists of plain cells."""
+    rows = re.findall(r"<tr>(.*?)</tr>", path.read_text(), re.DOTALL)
+    cells = (re.findall(r"<t[dh][^>]*>(.*?)</t[dh]>", row) for row in rows)
+    return [[html.unescape(re.sub("<.*?>", "", x)) for x in row] for row in cells]
+
+
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_all_outputs_of_a_comparison_have_the_printed_cells(kind, tmp_path):
+    result = comparison(kind)
+    head, rows = printed_rows(result)
+    frame = result.to_frame()
+    assert frame.index[-1] == "at-peer.salun.mean_delta"
+    for cells, record in zip(rows, frame.to_dict("records"), strict=True):
+        assert_row(head, cells, record, OF_A_COMPARISON)
+    titles, *shown = report_rows(result.write_report(tmp_path / "report.html"))
+    for k, title in enumerate(head[1:], start=1):
+        place = titles.index(title.removesuffix(" (%)"))
+        for printed, reported in zip(rows, shown, strict=False):
+            cell = reported[place].strip().removesuffix(" %")
+            assert ("" if cell == "-" else cell) == printed[k]
+
+
+@pytest.mark.matrix(cover=(), also=["class-2"])
+@pytest.mark.parametrize("axes", AXES)
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_all_outputs_of_a_study_have_the_printed_cells(kind, axes, tmp_path):
+    result = study(kind, axes, tmp_path / "study")
+    head, rows = printed_rows(result)
+    stored = pd.read_csv(result.to_csv(tmp_path / "table.csv"))
+    texts = {"guarantee": "", "matches-retraining": ""}
+    for frame in (result.to_frame(), stored.fillna(texts)):
+        for cells, record in zip(rows, frame.to_dict("records"), strict=True):
+            assert_row(head, cells, record, OF_A_STUDY)
+    reported = report_rows(dfl.write_report(result.view, tmp_path / "report.html"))
+    assert all(row in reported for row in (head, *rows))
+    plotted = set(dfl.plot(result, "comparison", size=12).frame()["metric"])
+    assert any(name.startswith("mia-") for name in plotted)
+    assert plotted <= {OF_A_STUDY.get(title) for title in head}
