@@ -206,7 +206,7 @@ def test_one_peer_alone_may_retrain_and_fine_tune():
     [
         (lambda: Retrain(coupled=False), "seed_offset"),
         (lambda: Retrain(seed_offset=1), "seed_offset"),
-        (lambda: FineTune(rounds=0), "rounds"),
+        (lambda: FineTune(rounds=-1), "rounds"),
         (lambda: FineTune(learning_rate=0.0), "learning_rate"),
     ],
 )
