@@ -265,7 +265,7 @@ def test_a_studys_figures_show_its_frame_under_the_users_names(kind, axes, tmp_p
             assert_means(frame, table, point, "test-accuracy")
         assert_drawn(figure, frame["mean"])
         shown = " ".join(texts(figure))
-        assert "Ours" in shown
+        assert all(given in shown for given in ("Ours", "Gold"))
         assert "newton-fisher" not in shown
         assert figure.caption
     selected = dfl.plot(result, "lines", protocols=["Ours", "fine-tune"]).frame()

@@ -43,6 +43,7 @@ class CostPanel:
         retrained: That of ``retrain``.
         budgets: Whether each result stands for all budgets up to the next one.
         retraining: The guarantee of ``retrain``.
+        retraining_name: What the user calls that protocol.
     """
 
     title: str
@@ -52,6 +53,7 @@ class CostPanel:
     retrained: float
     budgets: bool = False
     retraining: GuaranteeStatement = _EXACT
+    retraining_name: str = "retrain"
 
     @property
     def largest(self) -> float:
@@ -66,7 +68,8 @@ class CostPanel:
             for claim in dict.fromkeys(point.claim for point in line):
                 costs, values = np.array([p[:2] for p in line if p.claim == claim]).T
                 shown = claim if claim.status else _UNCERTIFIED
-                label = f"{name} ({shown})"
+                called = self.retraining_name if line is retrain else name
+                label = f"{called} ({shown})"
                 yield name, shown, Series(label, np.maximum(costs, CHEAPEST), values)
 
 
@@ -117,6 +120,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
                 untouched=scores.get("before", {}).get("gap", math.nan),
                 retrained=retrain["gap"],
                 retraining=by_method["retrain"].statement,
+                retraining_name=method_of(by_method["retrain"].method),
             )
         )
     return panels
