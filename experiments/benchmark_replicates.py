@@ -28,12 +28,12 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.accounting.guarantee_statement import STATUSES
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.errors import DflUnlearnError, NumericalError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
 from dfl_unlearn.experiment.run_unlearning import planned
-from dfl_unlearn.reporting.results.combined_guarantee import weakest
 from dfl_unlearn.reporting.results.matching_retraining import (
     KEPT,
     match_of,
@@ -249,7 +249,9 @@ def averaged(replicates: pd.DataFrame) -> pd.DataFrame:
             for method in best_or_tied(gaps, floor):
                 table.loc[(*setting, budget, method), "best-gap"] = True
     table["claim"] = groups["claim"].agg(
-        lambda claims: weakest(claims.dropna()) if claims.count() else ""
+        lambda claims: (
+            min(claims.dropna(), key=STATUSES.index) if claims.count() else ""
+        )
     )
     table["runs"] = groups["gap"].count()
     table["reason"] = groups["reason"].first()

@@ -124,6 +124,14 @@ def requests(figure, frame, result):
     assert_drawn(figure, [*frame["mean"], *frame["bytes"]])
 
 
+def influence_course(figure, frame, result):
+    last = frame.groupby("series").last().drop("no request")
+    for name, own in last.iterrows():
+        table = dfl.evaluate(result[name], "twin-parameter-distance", "after")
+        close([own["distance"]], [table.rows[0]["value"]])
+    assert_drawn(figure, frame["distance"][frame["distance"] > 0])
+
+
 def influence_front(figure, frame, result):
     shares = trace(result).shares()
     for part, (_, own) in zip((0.1, 0.5), frame.groupby("series"), strict=True):
@@ -184,6 +192,7 @@ CHECKS = {
     "consensus": consensus,
     "dilution": dilution,
     "epsilon": epsilon,
+    "influence-course": influence_course,
     "influence-front": influence_front,
     "influence-heatmap": influence_heatmap,
     "influence-hops": influence_hops,

@@ -11,6 +11,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from dfl_unlearn import __version__
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.evaluation.refutation import (
+    PARAMETER_DISTANCE,
+    TWIN_METRICS,
+    claims_exactness,
+)
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.simulation.folder.format_version import (
     NO_CLASS_SCORES,
@@ -21,6 +26,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     written_by,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING
 
 T = TypeVar("T", bound=Trial)
 
@@ -87,6 +93,16 @@ class StoredResult:
         """Whether the model is a language model."""
         return PROMPT in self.manifest or self.measures("contains", "truth-ratio")
 
+    @property
+    def has_untested_exactness(self) -> bool:
+        """Whether a twin was measured, but not by the distance that a bound allows."""
+        claim = self.trial.attempt.certificate if self.trial.attempt else None
+        if claim is None or not claims_exactness(claim):
+            return False
+        is_bounded = any(each.name == ROUNDING for each in claim.assumptions)
+        has_twin = self.measures(*TWIN_METRICS)
+        return is_bounded and has_twin and not self.measures(PARAMETER_DISTANCE)
+
     def uses(self, *names: str) -> bool:
         """Return whether the protocol or its method has one of the names."""
         attempt = self.trial.attempt
@@ -118,6 +134,11 @@ class Correction(NamedTuple):
 
 
 CORRECTIONS = (
+    Correction(
+        (0, 7),
+        "a stated rounding bound kept the remaining influence from refuting a claim",
+        lambda x: x.has_untested_exactness,
+    ),
     Correction(
         (0, 7),
         "the attack success rate was that of the last backdoor, whichever was removed",

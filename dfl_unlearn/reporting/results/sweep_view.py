@@ -15,6 +15,7 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.validate import strip_control_chars
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import (
@@ -355,10 +356,15 @@ class SweepView:
         Returns:
             ``table.csv``, ``table.parquet`` (the summary), ``rows.csv``,
             ``rows.parquet`` and ``cases.csv``. Equal sweeps give identical bytes. These
-            are derived files and can be deleted safely.
+            are derived files and can be deleted safely. The stored summary has the
+            column ``guarantee`` only if that says more than ``claim``.
         """
         place = self.root if folder is None else Path(folder)
-        return write_tables(place, self.summary(), self.frame, self.case_frame)
+        summary = self.summary()
+        plain = (str(GuaranteeStatement.of_status(x)) for x in summary["claim"])
+        if summary["guarantee"].tolist() == list(plain):
+            summary = summary.drop(columns="guarantee")
+        return write_tables(place, summary, self.frame, self.case_frame)
 
     @cached_property
     def _metric_rows(self) -> "pd.DataFrame":

@@ -30,6 +30,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.cli import main
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.validation_split import with_validation_as_test
@@ -258,12 +259,12 @@ def test_a_trial_with_a_weaker_guarantee_or_a_missing_setting_is_not_eligible():
         reason="",
         settings=both,
         cost=0.1,
-        claim="certified",
+        guarantee=GuaranteeStatement(status="certified"),
     )
     first = replace(first, epsilon=1.0)
     trials = (
         first,
-        replace(first, claim="heuristic", epsilon=0.0),
+        replace(first, guarantee=GuaranteeStatement(status="heuristic"), epsilon=0.0),
         replace(first, epsilon=1.5),
         replace(first, settings=frozenset({(0,)})),
         replace(first, cost=0.3),

@@ -160,7 +160,7 @@ class CourseOfInfluence:
             for t, mean, least, greatest, share in zip(*columns, strict=True):
                 yield {
                     "series": branch.name,
-                    "claim": branch.claim.status,
+                    "claim": branch.claim,
                     "round": t,
                     "distance": mean,
                     "least": least,
