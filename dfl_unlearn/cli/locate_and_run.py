@@ -130,6 +130,7 @@ def _print_results(
 ) -> None:
     """Print training, influence and certificates, then the tables, to stay visible."""
     from dfl_unlearn.evaluation.refutation import TWIN_METRICS
+    from dfl_unlearn.evaluation.twin.controls import ALIGNED_INFLUENCE
     from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
     from dfl_unlearn.reporting.results.run_view import ResultsView
     from dfl_unlearn.reporting.terminal import (
@@ -149,7 +150,8 @@ def _print_results(
     print_info("")
     for line in certificate_lines(outcomes):
         print_even_if_quiet(line)
-    measured = tuple(name for name in TWIN_METRICS if tables[0].filter(metric=name))
+    names = *TWIN_METRICS, ALIGNED_INFLUENCE
+    measured = tuple(name for name in names if tables[0].filter(metric=name))
     view = replace(ResultsView.of(outcomes, tables), shown_metrics=measured)
     for side in comparison_tables(view):
         print_paragraph(table_lines(side))

@@ -92,10 +92,11 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     ]
     # The terminal leaves out the notes, so none may cast doubt on its tables.
     notes = re.findall('class="remark">(.*?)<', page.split("<h2>Influence in")[0])
-    assert len(notes) == 3
+    assert len(notes) == 4
     assert "fine-tune forgot only in part" in notes[0]  # as the table shows
-    assert "rr-du erases" in notes[1]
-    assert "needs precomputation" in notes[2]
+    assert "remaining influence can exceed" in notes[1]  # only the report shows it
+    assert "rr-du erases" in notes[2]
+    assert "needs precomputation" in notes[3]
     assert "Forgetting class 3" in page
 
 

@@ -29,8 +29,8 @@ from dfl_unlearn import (
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
-from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 
 pytestmark = pytest.mark.usefixtures("few_shadows", "short_answers", "quick_judge")
@@ -83,7 +83,7 @@ def views(name):
     )
     if name in ("pairwise-epsilon", "farthest-epsilon"):  # infinite without noise
         kinds = (private_outcome,)
-    if name in (*INFLUENCE_METRICS, *TWIN_METRICS):  # they replay a real training
+    if name in (*INFLUENCE_METRICS, *AGAINST_TWIN):  # they replay a real training
         kinds = (well_mixed_outcome,)
     if "contains" in name or metric.__module__.endswith("graded_answers"):
         kinds = (language_outcome,)
