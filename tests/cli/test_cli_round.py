@@ -47,3 +47,5 @@ def test_a_benchmark_takes_a_round_with_each_request(tmp_path, capsys):
     printed = capsys.readouterr().out
     assert "Forgetting peers 1, 2 after round 2" in printed
     assert "Forgetting 2 records after round 3" in printed
+    stored = tmp_path.glob("benchmark/cases/*/case.json")
+    assert {json.loads(path.read_text())["format"] for path in stored} == {3}

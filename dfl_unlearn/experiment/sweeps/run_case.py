@@ -34,6 +34,7 @@ from dfl_unlearn.reporting.results.case_notes import notes_to_json
 from dfl_unlearn.reporting.results.measured_trials import notes_to_store
 from dfl_unlearn.reporting.results.missing_results import error_class
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_cases import DATED_FORMAT
 from dfl_unlearn.reporting.results.sweep_view import CASE, FORMAT
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
@@ -106,10 +107,11 @@ def run_case(
         given = tuple(tables) if outcomes else None
         view = ResultsView(run=run, outcomes=tuple(outcomes), given=given)
         notes = notes_to_json(notes_to_store(view))
+    is_dated = any(request.round is not None for request in config.forget)
     RunFolder(folder).write_json(
         CASE,
         {
-            "format": FORMAT,
+            "format": DATED_FORMAT if is_dated else FORMAT,
             "digest": run.digest,
             "seconds": time.monotonic() - began,
             "refused": [

@@ -27,6 +27,8 @@ from dfl_unlearn.reporting.results.case_notes import CaseNote, notes_from_json
 
 FORMAT = 2
 """Of ``case.json``; format 2 adds ``note_details``."""
+DATED_FORMAT = 3
+"""That of a case with a request that has a round, which format 2 would not show."""
 PLAN = "sweep.json"
 PLAN_FORMAT = 3
 """Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set.
@@ -302,9 +304,9 @@ def _object_options(
 def _read_case(place: Path) -> dict[str, Any]:
     """Read the ``case.json`` of a complete case."""
     told = from_json(place.read_text("utf-8"))
-    if told["format"] not in (1, FORMAT):
+    if told["format"] not in (1, FORMAT, DATED_FORMAT):
         raise UnsupportedFormatError(
-            f"{place}: must have the format 1 or {FORMAT}, got "
+            f"{place}: must have the format 1, {FORMAT} or {DATED_FORMAT}, got "
             f"{validate.safe_repr(told['format'])}; read it with the version that "
             "wrote it"
         )
