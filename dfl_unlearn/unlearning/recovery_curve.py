@@ -26,13 +26,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.scored_backdoor import with_scored_backdoor
 from dfl_unlearn.data.stratified_samples import (
-    evenly_spaced as evenly_spaced,
-)
-from dfl_unlearn.data.stratified_samples import (
-    stratified as stratified,
-)
-from dfl_unlearn.data.stratified_samples import (
-    triggered_samples as triggered_samples,
+    evenly_spaced,
+    stratified,
+    triggered_samples,
 )
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.failures.absent_owners import uncovered_peers

@@ -7,15 +7,12 @@ They therefore stay in memory, and write to no ledger but a copy that is discard
 import warnings
 from dataclasses import replace
 
-from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.record.plan import ListedCheckpoints, RecordPlan
-from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
-from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.evaluation.twin.replacements import Replacements
+from dfl_unlearn.simulation.repeated_training import train_again
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -28,7 +25,7 @@ def repeat_training(run: TrainedRun, data: PeerData, label: str) -> TrainedRun:
     """Train on other samples in the same positions; record what the run recorded."""
     rounds = () if run.record is None else tuple(run.record.checkpoints)
     record = ListedCheckpoints(parts=run.config.record.parts, rounds=rounds)
-    return _train(run, data, replace(run.config, record=record), label)
+    return train_again(run, data, replace(run.config, record=record), label)
 
 
 def reproduces_training(run: TrainedRun) -> bool:
@@ -41,25 +38,8 @@ def reproduces_training(run: TrainedRun) -> bool:
     rounds = min(checkpoints, default=run.config.rounds)
     config = with_fixed_lr_schedule(run.config)
     config = replace(config, rounds=rounds, record=_NO_RECORD)
-    again = _train(run, run.data, config, "checking that training repeats")
+    again = train_again(run, run.data, config, "checking that training repeats")
     return again.state.params.equal(checkpoints.get(rounds, run.state.params))
-
-
-def in_place_of(run: TrainedRun, trained: TrainedRun) -> TrainedRun:
-    """Return the run with the samples and results of a repetition, and no folder."""
-    record = None
-    if run.record is not None and trained.record is not None:
-        record = replace(trained.record, plan=run.record.plan)
-    return replace(
-        run,
-        data=trained.data,
-        state=trained.state,
-        record=record,
-        history=trained.history,
-        personal=trained.personal,
-        digest=trained.digest,
-        folder=None,
-    )
 
 
 def repeat_on_twin(
@@ -102,14 +82,3 @@ def repeat_request(run: TrainedRun, applied: RepeatableRequest, key: str) -> Out
             chosen=applied.chosen,
         )
     return replace(outcome, attempt=key)
-
-
-def _train(
-    run: TrainedRun, data: PeerData, config: SimulationConfig, label: str
-) -> TrainedRun:
-    config = replace(config, evaluate_every=0, patience=None)  # it needs no curve
-    inputs = run.topology, data, run.model, config
-    arithmetic = recorded_numerics(run.info["arithmetic"])
-    plan = TrainingPlan(*inputs, ExecutionConfig(progress=True), arithmetic, run.joins)
-    plan.check_memory(stored=False)
-    return train(plan, label=label, rng=run.rng, ledger=PrivacyLedger())

@@ -22,6 +22,11 @@ from dfl_unlearn.data.scored_backdoor import (
     ambiguous_backdoor_note,
     with_scored_backdoor,
 )
+from dfl_unlearn.data.stratified_samples import (
+    evenly_spaced,
+    stratified,
+    triggered_samples,
+)
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
@@ -33,9 +38,6 @@ from dfl_unlearn.models.image_judge import Judge
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.recovery_curve import (
     MOST_PEERS,
-    evenly_spaced,
-    stratified,
-    triggered_samples,
 )
 from dfl_unlearn.unlearning.summary.forgetting_note import (
     DRAWN,
