@@ -15,6 +15,7 @@ VERSION_0_3 = 4
 VERSION_0_4 = 5
 VERSION_0_5 = 6
 VERSION_0_6 = 7
+VERSION_0_7 = 8
 
 _ACTIVE: ContextVar[int] = ContextVar("release of the algorithms", default=RELEASE)
 

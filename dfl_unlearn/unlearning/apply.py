@@ -85,6 +85,7 @@ from dfl_unlearn.unlearning.declared_reads import (
     WatchedRun,
     charge_older_state_read,
     charge_samples_read,
+    sources_read,
     visible_to,
     warn_if_privacy_ends,
 )
@@ -503,6 +504,8 @@ class _UnlearningAttempt:
             outcome = replace(outcome, protocol=protocol, chosen=chosen)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome = replace(outcome, reads=frozenset(WatchedRun.opened(run)[1]) or None)
+        if support_of(executed).reads != support_of(protocol).reads:
+            outcome = replace(outcome, reads=sources_read(executed, self.run))
         bad = ~torch.stack(outcome.state.params.aminmax(dim=1)).isfinite().all(dim=0)
         if bool(bad.any()):
             raise NumericalError(

@@ -32,7 +32,10 @@ from dfl_unlearn.unlearning.image_generators import check_generator_supported
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
-from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.requests.requester_departure import (
+    runs_without_requester,
+    without_departing_peer,
+)
 from dfl_unlearn.unlearning.support import (
     no_proof_for_faults,
     optional_method,
@@ -180,7 +183,7 @@ def check_conditions_listed(outcome: Outcome, name: str) -> None:
     stepped = certificate.epsilon != 0 and not certificate.covers_before
     run, support = outcome.run, support_of(outcome.protocol)
     stepped = stepped and not support.after_any_steps
-    if support.without_requester:
+    if runs_without_requester(outcome):
         run = without_departing_peer(run, outcome.request)
     conditions = run.conditions(outcome.request, start=begun, steps=stepped)
     for condition in conditions:

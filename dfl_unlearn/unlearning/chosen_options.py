@@ -18,6 +18,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     VERSION_0_5,
     VERSION_0_6,
+    VERSION_0_7,
     active_release,
 )
 from dfl_unlearn.unlearning.support import optional_method
@@ -26,10 +27,14 @@ P = TypeVar("P")
 
 AGAINST_ARCS = "against_arcs"
 ALL_PASSES = "all_passes"
+AUTOGRAD_REFIT = "autograd_refit"
 EVALUATION_MODE = "evaluation_mode"
 GROWING_ROUNDS = "growing_rounds"
 NO_AUGMENTATION = "no_augmentation"
 OTHER_FAULTS = "other_faults"
+REQUESTER_ROOT = "requester_root"
+THREE_PASSES = "three_passes"
+TIGHT_TOLERANCE = "tight_tolerance"
 UNCAPPED_STEPS = "uncapped_steps"
 _FIRST_RELEASE = 1
 _LAST_RELEASE = {
@@ -57,6 +62,10 @@ _LAST_RELEASE = {
     EVALUATION_MODE: VERSION_0_6,
     GROWING_ROUNDS: VERSION_0_6,
     UNCAPPED_STEPS: VERSION_0_6,
+    AUTOGRAD_REFIT: VERSION_0_7,
+    REQUESTER_ROOT: VERSION_0_7,
+    THREE_PASSES: VERSION_0_7,
+    TIGHT_TOLERANCE: VERSION_0_7,
 }
 """The last release that took each of the ``earlier_steps``."""
 
@@ -136,6 +145,9 @@ def completed_options(
     """Return an attempt's stored options, and those that its release did not store."""
     chosen = choose_options(with_options(protocol, stored), run, request)
     options = {**chosen, **stored}
+    if "earlier_steps" in chosen:  # a release could not name the steps of its own
+        steps = {*chosen["earlier_steps"], *stored.get("earlier_steps", ())}
+        options["earlier_steps"] = tuple(sorted(steps))
     if active_release() <= VERSION_0_5 and chosen.get("solver") == "convex":
         options["solver"] = "convex"  # it stored a network's solver for any model
     return dict(sorted(options.items()))

@@ -19,6 +19,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.absent_owners import without_models_of
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.unlearning.chosen_options import with_options
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
 from dfl_unlearn.unlearning.support import support_of
@@ -33,6 +34,11 @@ def without_departing_peer(run: TrainedRun, request: ForgetRequest) -> TrainedRu
         topology=run.network_after(request),
         state=reset_trainer_state(run.state, run.config),
     )
+
+
+def runs_without_requester(outcome: Outcome) -> bool:
+    """Return ``without_requester`` of the protocol, with the options that it chose."""
+    return support_of(with_options(outcome.protocol, outcome.chosen)).without_requester
 
 
 def check_reference_peers(
@@ -82,9 +88,7 @@ def with_departures_in_reference(outcome: Outcome) -> Outcome:
     claim, progress = outcome.certificate, outcome.progress
     if claim is None:
         return outcome
-    relays = (
-        outcome.request.leaves and not support_of(outcome.protocol).without_requester
-    )
+    relays = outcome.request.leaves and not runs_without_requester(outcome)
     network = outcome.run.topology if relays else outcome.topology
     left_by_fault = set() if progress is None else set(progress.left_before_start)
     clauses = {
@@ -117,7 +121,7 @@ def drop_departed_peers(outcome: Outcome) -> Outcome:
     if claim is not None:
         when = (
             "left first and does not participate"
-            if support_of(outcome.protocol).without_requester
+            if runs_without_requester(outcome)
             else "participates until the request is executed and then leaves"
         )
         claim = replace(
@@ -135,7 +139,7 @@ def drop_departed_peers(outcome: Outcome) -> Outcome:
     # Training that was only paused goes on with a state that the remaining peers built.
     is_paused = outcome.request.round is not None
     state = outcome.state
-    if not (is_paused and support_of(outcome.protocol).without_requester):
+    if not (is_paused and runs_without_requester(outcome)):
         state = reset_trainer_state(state, outcome.run.config)
     return replace(
         outcome,

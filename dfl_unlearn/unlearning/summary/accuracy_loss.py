@@ -67,7 +67,12 @@ def add_accuracy_loss_note(outcome: Outcome, recorder: RecoveryRecorder) -> Outc
     Returns:
         The outcome, with the note if one applies.
     """
-    exempt = outcome.protocol_name == "retrain" or outcome.status == "held_for_review"
+    solver = outcome.protocol_name, outcome.chosen.get("solver")
+    retrains = outcome.protocol_name == "retrain" or solver == (
+        "fast-retrain",
+        "gossip",
+    )
+    exempt = retrains or outcome.status == "held_for_review"
     if exempt or not (len(held_out_samples(outcome.run)) and len(recorder.probe.test)):
         return outcome
     with limited_threads(outcome.run.config.threads), np.errstate(all="ignore"):
