@@ -1,0 +1,103 @@
+"""Advice, defaults and corrections of a version concern only that version's folders."""
+
+import json
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import dfl_unlearn as dfl
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.reporting.results import corrected_results
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+
+HERE = Path(__file__).parent
+STUDY = {
+    "topology": "ring",
+    "data": {"use": "gaussian-classes", "per_class": 40, "dim": 4},
+    "model": {"use": "mlp", "hidden": [5]},
+    "peers": 4,
+    "config": dfl.SimulationConfig(rounds=6),
+    "request": dfl.ForgetRequest.samples(1, [0, 1]),
+    "progress": False,
+}
+
+
+def mark_as_written_by(version, folder):
+    for file in folder.glob("**/manifest.json"):
+        manifest = json.loads(file.read_text())
+        if "training" in manifest:
+            manifest["versions"]["dfl_unlearn"] = version
+            file.write_text(json.dumps(manifest))
+
+
+@pytest.mark.parametrize(
+    ("version", "options"),
+    [
+        (dfl.__version__, set()),
+        ("0.7.0", set()),
+        ("0.6.0", {"widest"}),
+        ("0.2.0", {"widest", "legacy_cells"}),
+    ],
+)
+def test_a_changed_table_gets_the_advice_of_its_version(version, options, tmp_path):
+    table = pd.DataFrame({"a": np.arange(60.0), "y": np.arange(60) % 2})
+    data = dfl.PeerData.from_table(table, "y", peers=3)
+    dfl.simulate("ring", data, "logistic", rounds=1, folder=tmp_path)
+    mark_as_written_by(version, tmp_path)
+    with pytest.raises(DflUnlearnError, match="fingerprint") as caught:
+        dfl.load_run(tmp_path, data=dfl.PeerData.from_table(table[1:], "y", peers=3))
+    named = {word for word in ("widest", "legacy_cells") if word in str(caught.value)}
+    assert named == options
+
+
+def corrections(folder):
+    notes = dfl.BenchmarkResult.of(folder).notes
+    return [note for note in notes if note.kind.startswith(corrected_results.CORRECTED)]
+
+
+def test_a_study_of_0_6_names_the_correction_of_its_protocol(tmp_path):
+    with tarfile.open(HERE / "paper_methods7.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    (note,) = corrections(tmp_path / "sweep")
+    assert "version 0.6.0, in which steps with assume_stationary" in note
+    assert "docs/corrections.md" in note
+    printed = " ".join(str(dfl.BenchmarkResult.of(tmp_path / "sweep")).split())
+    assert note in printed
+
+
+@pytest.mark.long
+def test_a_study_is_silent_unless_a_correction_of_its_version_applies(tmp_path):
+    study = STUDY | {"request": dfl.ForgetRequest.whole_peer(1)}
+    dfl.benchmark(**study, protocols=["fine-tune", "projected-ascent"], folder=tmp_path)
+    assert corrections(tmp_path) == []
+    mark_as_written_by("0.4.0", tmp_path)
+    assert corrections(tmp_path) == []
+    mark_as_written_by("0.3.0", tmp_path)
+    (note,) = (x for x in corrections(tmp_path) if "projected-ascent" in x)
+    assert "version 0.3.0" in note
+    assert "fine-tune" not in note
+
+
+def test_every_version_with_corrections_can_be_noted():
+    page = (HERE.parents[1] / "docs" / "corrections.md").read_text("utf-8")
+    listed = {x.split()[2] for x in page.splitlines() if x.startswith("## Version ")}
+    known = {"{}.{}.0".format(*each.last) for each in corrected_results.CORRECTIONS}
+    assert "0.6.0" in listed
+    assert listed <= known
+
+
+@pytest.mark.long
+def test_a_variant_of_manif_smc_gets_the_settings_of_its_study(tmp_path, caplog):
+    with algorithms_of(VERSION_0_6):
+        dfl.benchmark(**STUDY, protocols=["manif-smc"], folder=tmp_path)
+        expected = dfl.AtPeer.for_network("manif-smc", gossip_rounds=3)
+    variant = dfl.AtPeer.for_network("manif-smc", gossip_rounds=3)
+    assert variant != expected
+    dfl.benchmark(**STUDY, protocols=["manif-smc", variant], folder=tmp_path)
+    runs = map(dfl.load_run, (tmp_path / "cases").iterdir())
+    assert expected in [load_outcomes(run)[0].protocol for run in runs]
+    assert "manif-smc gets the settings of 0.6.0" in caplog.text
