@@ -7,8 +7,6 @@ import logging
 import math
 
 import numpy as np
-from numpy.typing import NDArray
-from torch import Tensor
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
@@ -84,17 +82,13 @@ def _accuracy_of_constant(run: TrainedRun) -> float:
     if not data.num_classes:  # soft labels, whose most probable class counts
         labels = labels.argmax(dim=1)
     if labels.ndim > 1:
-        shares = [_class_shares(column).max() for column in labels.T]
-        return float(np.mean(shares))
+        counts = [column.unique(return_counts=True)[1].max() for column in labels.T]
+        return float(np.mean(counts)) / len(labels)
     # A run that has forgotten a class must not be measured against that class.
     forgotten = data.vanished_classes(np.zeros_like(data.keep))
-    held = _class_shares(labels)
-    held[forgotten[forgotten < len(held)]] = 0
-    return float(held.max()) if np.count_nonzero(held) > 1 else math.nan
-
-
-def _class_shares(labels: Tensor) -> NDArray[np.float64]:
-    return np.bincount(labels.long().numpy()) / len(labels)
+    classes, sizes = np.unique(labels.numpy(), return_counts=True)
+    held = sizes[~np.isin(classes, forgotten)]
+    return float(held.max()) / len(labels) if len(held) > 1 else math.nan
 
 
 def _unusual_input_size(run: TrainedRun) -> float | None:
@@ -105,7 +99,7 @@ def _unusual_input_size(run: TrainedRun) -> float | None:
     has_indices = isinstance(run.model, ModelOnGraph) or data.layout is not None
     if has_indices or data.extractor is not None or not inputs.is_floating_point():
         return None
-    some = inputs[:: math.ceil(inputs.numel() / _MOST_NUMBERS)].double()
+    some = inputs[:: 1 + inputs.numel() // _MOST_NUMBERS].double()
     size = float(some.square().mean(dim=0).max().sqrt())
     return None if _SMALL <= size <= _LARGE else size
 
