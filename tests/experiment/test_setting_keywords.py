@@ -204,6 +204,24 @@ def test_lost_messages_on_a_directed_graph_keep_the_mass_of_push_sum(data):
     assert run.config.faults == dfl.FaultPlan(models=(LOSS,), weight_policy="push_sum")
 
 
+@pytest.mark.parametrize(
+    ("keyword", "short", "full"),
+    [
+        ("trainer", dfl.GradientTracking, dfl.GradientTracking()),
+        ("schedule", "random-matching", dfl.RandomMatching()),
+        ("local_layers", "3", ("3",)),
+    ],
+)
+def test_a_run_and_a_study_take_the_same_short_values(
+    data, keyword, short, full, tmp_path
+):
+    expected = dfl.converging(data, "mlp", rounds=1, **{keyword: full})
+    assert dfl.converging(data, "mlp", rounds=1, **{keyword: short}) == expected
+    dfl.benchmark("ring", data, "mlp", rounds=1, folder=tmp_path, **{keyword: short})
+    (stored,) = stored_trainings(tmp_path)
+    assert stored == expected
+
+
 def test_faults_need_no_plan():
     late = dfl.Duplicate(p=0.2)
     assert dfl.SimulationConfig(faults=LOSS).faults == dfl.FaultPlan(models=(LOSS,))

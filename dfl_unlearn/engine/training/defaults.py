@@ -39,6 +39,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.schedules import schedules
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
 """Fraction of the rounds -> learning rate factor.
@@ -134,6 +135,14 @@ def converging(
     model = as_model(model, data)
     if isinstance(trainer, str):
         trainer = trainers.build(trainer)
+    elif isinstance(trainer, type):
+        trainer = trainer()
+    if isinstance(changes.get("schedule"), str):
+        changes["schedule"] = schedules.build(changes["schedule"])
+    if isinstance(layers := changes.get("local_layers"), str | list):
+        changes["local_layers"] = (
+            (layers,) if isinstance(layers, str) else tuple(layers)
+        )
     if hasattr(trainer, "calibrate_noise") or getattr(trainer, "private", None):
         default = _private_defaults(data, trainer, rounds, seed)
     else:

@@ -97,6 +97,8 @@ def _keyword_table(tables: ObjectTables, keyword: str, value: Any) -> Any:
         value = normalize_optimizer_name(value)
     elif keyword == "local_layers" and isinstance(value, str):
         value = [value]
+    elif keyword == "trainer" and isinstance(value, type):
+        value = value()
     elif keyword in ("trainer", "schedule") and isinstance(value, str):
         value = {"use": value}
     return tables.convert(["training", keyword], value)
