@@ -126,3 +126,18 @@ def test_all_outputs_of_a_study_have_the_printed_cells(kind, axes, tmp_path):
     plotted = set(dfl.plot(result, "comparison", size=12).frame()["metric"])
     assert any(name.startswith("mia-") for name in plotted)
     assert plotted <= {OF_A_STUDY.get(title) for title in head}
+
+
+def test_a_sweep_prints_a_named_attack_without_a_reference(tmp_path):
+    base = {
+        "topology": {"use": "path", "n": 3},
+        "training": {"rounds": 2},
+        "forget": [{"kind": "peer", "peer": 1}],
+        "unlearning": [{"use": "fine-tune"}],
+        "evaluation": {"metrics": ["mia-loss-auc"], "reference": False},
+    }
+    dfl.run_sweep(dfl.Sweep(base=base, axes={}), tmp_path / "sweep", jobs=1)
+    view = dfl.SweepView.open(tmp_path / "sweep")
+    (value,) = view.frame.query("peer == -1 and world == 'after'")["value"]
+    assert f"{value:.3f}" in str(view)
+    assert "no retrained model was measured" in str(view)

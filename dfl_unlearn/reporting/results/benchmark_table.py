@@ -18,6 +18,8 @@ from dfl_unlearn.evaluation.training_scores import (
 )
 from dfl_unlearn.reporting.results.benchmark_trials import (
     StoredTrial,
+    lone_attacks,
+    named_metrics,
     read_trials,
 )
 from dfl_unlearn.reporting.results.comparison_rows import (
@@ -143,7 +145,7 @@ class BenchmarkTable(ExportableTable):
 
     @property
     def _named_columns(self) -> list[Column]:
-        named = {*FACTS, *_named_metrics(self.view)}
+        named = {*FACTS, *named_metrics(self.view)}
         return [column for column in self.columns if column.metric in named]
 
     def to_frame(self, *, seeds: bool = False) -> "pd.DataFrame":
@@ -306,17 +308,10 @@ def _blocks(trials: Sequence[StoredTrial], names: StudyNames) -> tuple[Block, ..
     return tuple(replace(b, title=t) for b, t in zip(found, titles, strict=True))
 
 
-def _named_metrics(view: SweepView) -> Iterator[str]:
-    for plan in view.plans:
-        named = plan.get("base", {}).get("evaluation", {}).get("metrics")
-        for names in (named, *plan["axes"].get("evaluation.metrics", ())):
-            yield from names if isinstance(names, list) else ()
-
-
 def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
     """Return the measured ones of the standard metrics and of those named."""
     units = dict(view.frame[["metric", "unit"]].drop_duplicates().to_numpy(object))
-    own = {name: Column.of(name, units.get(name, "")) for name in _named_metrics(view)}
+    own = {name: Column.of(name, units.get(name, "")) for name in named_metrics(view)}
     standard = [COLUMNS[name] for name in FRAME_METRICS]
     added = [column for name, column in own.items() if name not in FRAME_METRICS]
     if graded := [COLUMNS[name] for name in GRADED if name in units.keys() - own]:
@@ -335,7 +330,11 @@ def _rows(trials: Sequence[StoredTrial]) -> tuple[Row, ...]:
 
 
 def _absent_metrics(view: SweepView, blocks: Sequence[Block]) -> Iterator[Note]:
+    trials = (t for block in blocks for t in block.trials if t.attempt)
+    lone = (x for t in trials for x in lone_attacks(t.scores))
+    if names := ", ".join(sorted(set(lone))):
+        yield Note(f"{names}: no retrained model was measured to compare it with.")
     rows = (row for block in blocks for row in block.rows if row.is_training)
     measured = {metric for row in rows for metric in row.cells}
-    if measured and (absent := sorted({*_named_metrics(view)} - measured)):
+    if measured and (absent := sorted({*named_metrics(view)} - measured)):
         yield Note(f"Training alone gave no value of {', '.join(absent)}.")

@@ -75,12 +75,15 @@ def read_trials(view: SweepView, names: StudyNames) -> Iterator[StoredTrial]:
     if INFLUENCE_MODE in rows:
         traced = rows.groupby(["case", "request"])[INFLUENCE_MODE]
         modes = traced.agg(joined_modes).to_dict()
+    named = set(named_metrics(view))
     for case in view.cases:
         setting, own = names.setting(case), names.methods(case)
         trial = StoredTrial(case=case, seed=case.seed, setting=setting, method="")
         if case.status == "done":
             with reraise_as_corruption(case.folder):
-                for one in _finished_trials(trial, view.attempts[case.name], scores):
+                for one in _finished_trials(
+                    trial, view.attempts[case.name], scores, named
+                ):
                     apart = f" {one.attempt.algorithm}" if one.attempt else " "
                     name = one.method.removesuffix(apart)
                     method = dict(own).get(name, name) + one.method[len(name) :]
@@ -100,10 +103,19 @@ def read_trials(view: SweepView, names: StudyNames) -> Iterator[StoredTrial]:
             yield replace(trial, method=name, reason=reason, crashed=crashed)
 
 
+def named_metrics(view: SweepView) -> Iterator[str]:
+    """Yield the metrics that a sweep's experiments list."""
+    for plan in view.plans:
+        named = plan.get("base", {}).get("evaluation", {}).get("metrics")
+        for names in (named, *plan["axes"].get("evaluation.metrics", ())):
+            yield from names if isinstance(names, list) else ()
+
+
 def _finished_trials(
     blank: StoredTrial,
     attempts: Sequence[Attempt],
     scores: Mapping[tuple[str, str], Mapping[str, Worlds]],
+    named: set[str],
 ) -> Iterator[StoredTrial]:
     folder = RunFolder(blank.case.folder)
     asked = stated_requests(folder.read_json("config.json"))
@@ -126,7 +138,7 @@ def _finished_trials(
         name = attempt.name
         if name not in measured and len(measured) == len(alike):
             name = list(measured)[alike.index(attempt)]  # a plugin's own label
-        found = _without_lone_attacks(measured.get(name, {}))
+        found = _without_lone_attacks(measured.get(name, {}), named)
         yield of_request(
             attempt.request, method=name, attempt=attempt, record=record, scores=found
         )
@@ -135,15 +147,17 @@ def _finished_trials(
         yield of_request(refused.request, method=refused.protocol, reason=reason)
 
 
-def _without_lone_attacks(scores: Worlds) -> Worlds:
-    """Drop attacks, whose values mean nothing, if the retrained model has none."""
-    retrained = scores.get("reference", {})
+def lone_attacks(scores: Worlds) -> set[str]:
+    """Return the attacks that have no value for the retrained model to compare with."""
+    attacks = {x for own in scores.values() for x in own if x.startswith(ATTACKS)}
+    return attacks - set(scores.get("reference", ()))
+
+
+def _without_lone_attacks(scores: Worlds, named: set[str]) -> Worlds:
+    """Drop such attacks, whose values say little, unless the user has named them."""
+    dropped = lone_attacks(scores) - named
     return {
-        world: {
-            metric: value
-            for metric, value in own.items()
-            if metric in retrained or not metric.startswith(ATTACKS)
-        }
+        world: {metric: value for metric, value in own.items() if metric not in dropped}
         for world, own in scores.items()
     }
 
