@@ -149,7 +149,7 @@ def test_the_figure_has_a_sorted_bar_for_each_named_peer():
     graph, bars = figure.axes
     assert [bar.get_width() for bar in bars.patches] == ranking.value.tolist()
     names = [text.get_text() for text in bars.get_yticklabels()]
-    assert names == [f"{peer} ({NAMES[peer]})" for peer in ranking.peers]
+    assert names == [NAMES[peer] for peer in ranking.peers]
     assert set(NAMES) <= {text.get_text() for text in graph.texts}
     frame = figure.frame().set_index("name")[["value", "distance"]]
     assert frame.equals(ranking.to_frame())

@@ -40,6 +40,7 @@ def test_the_figure_ends_in_the_values_of_the_table(asked):
     last = frame.query(f"round == {ROUNDS}")
     table = result.to_frame().drop("retrained")
     assert last["series"].tolist() == ["no request", *table.index[1:]]
+    assert last["claim"].tolist() == table["claim"].tolist()
     np.testing.assert_allclose(last["distance"], table[DISTANCE], rtol=1e-12)
     np.testing.assert_allclose(last["share"], table[INFLUENCE], rtol=1e-12)
     assert frame.query("series == 'retrain'")["round"].min() == (asked.round or ROUNDS)
