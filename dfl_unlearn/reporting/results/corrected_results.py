@@ -18,6 +18,7 @@ from dfl_unlearn.evaluation.refutation import (
 )
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.simulation.folder.format_version import (
+    ACCUMULATES,
     NO_CLASS_SCORES,
     PROMPT,
     STATISTICS,
@@ -91,7 +92,8 @@ class StoredResult:
     @property
     def reads_texts(self) -> bool:
         """Whether the model is a language model."""
-        return PROMPT in self.manifest or self.measures("contains", "truth-ratio")
+        is_marked = PROMPT in self.manifest or ACCUMULATES in self.manifest
+        return is_marked or self.measures("contains", "truth-ratio")
 
     @property
     def has_untested_exactness(self) -> bool:
