@@ -58,8 +58,12 @@ class ReplayChecker(Checker):
         if step.run is None:
             yield from super()._faults(sequence, step)
             return
-        run = step.run
-        folder = without_models(run, self.player.place)
+        with tempfile.TemporaryDirectory(dir=self.player.place) as scratch:
+            yield from self._faults_of_replay(
+                step.run, without_models(step.run, scratch)
+            )
+
+    def _faults_of_replay(self, run, folder):
         try:
             resume_and_replay_requests(
                 folder, data=run.data, model=run.model, execution=QUIET
