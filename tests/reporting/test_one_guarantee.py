@@ -1,6 +1,7 @@
 """Every place that states a guarantee uses the same words for it."""
 
 import html
+import json
 import re
 from dataclasses import dataclass, replace
 
@@ -169,6 +170,10 @@ def test_all_places_state_the_same_guarantee(name, tmp_path):
     run = dfl.commit_outcome(result.outcomes[0]).train(case.later_rounds)
     if case.later_rounds:
         assert {row.status for row in run.ledger.table()} == {case.status}
+        exported = CliRunner().invoke(app, ["ledger", str(run.folder), "--json"]).output
+        rows = [row for rows in json.loads(exported).values() for row in rows]
+        stated = {(row["status"], row["guarantee"]) for row in rows}
+        assert stated == {("certified", case.words)}  # files keep the stored status
     places |= places_of_run(run, tmp_path)
     found = {place: said(text) for place, text in places.items()}
     assert found == dict.fromkeys(places, case.words.lower())

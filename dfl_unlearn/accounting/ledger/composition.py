@@ -12,7 +12,8 @@ retain set are post-processing and cost nothing.
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
@@ -58,6 +59,7 @@ class LedgerRow:
         exposed: Number of distinct releases computed while the forget set was still in
             the data; no epsilon protects it in those.
         guarantee: The status in the words of all other tables, or "".
+        stored_status: The status without regard to later events.
     """
 
     owner: str
@@ -72,6 +74,13 @@ class LedgerRow:
     request: str = ""
     exposed: int = 0
     guarantee: str = ""
+    stored_status: str = ""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields; ``status`` is the stored one, as in every other file."""
+        fields = asdict(self)
+        fields["status"] = fields.pop("stored_status")
+        return fields
 
 
 def entries_by_request(entries: Sequence[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
@@ -314,7 +323,10 @@ def _rows_for_request(
         peers = observer_peers(one)
         several = peers if len(peers) > 1 else ()
         apart = sum(len(entries_seen_by(entries, f"peer:{peer}")) for peer in several)
-        statement = _statement(seen[one], epsilon, blank.request, present)
+        stored = seen[one][-1].status if seen[one] else ""
+        if stored and math.isinf(epsilon):
+            stored = "heuristic"
+        statement = _statement(seen[one], stored, blank.request, present)
         rows.append(
             replace(
                 blank,
@@ -324,6 +336,7 @@ def _rows_for_request(
                 remaining=None if most is None else max(0.0, most - spent),
                 status=statement.status,
                 guarantee=str(statement),
+                stored_status=stored,
                 pre_request=None
                 if sent is None
                 else sum(sent.get(peer, 0) for peer in peers),
@@ -336,15 +349,14 @@ def _rows_for_request(
 
 def _statement(
     seen: Sequence[LedgerEntry],
-    epsilon: float,
+    stored: str,
     request: str,
     present: Mapping[str, GuaranteeStatement],
 ) -> GuaranteeStatement:
-    """Return the weaker of an account's last status and its request's present one."""
-    if not seen or not seen[-1].status:
+    """Return the weaker of an account's stored status and its request's present one."""
+    if not stored:
         return GuaranteeStatement()
     last = seen[-1]
-    stored = "heuristic" if math.isinf(epsilon) else last.status
     # The account of private training is about no request's forget set.
     known = None if last.owner == EVERYONE else present.get(request or last.request_id)
     if known is None:
