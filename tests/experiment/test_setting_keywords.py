@@ -320,3 +320,20 @@ def test_a_peer_that_cannot_leave_is_told_the_cause(data, setting, cause):
     request = dfl.ForgetRequest.whole_peer(2, departure="leave")
     with pytest.raises(UnsupportedRequestError, match=f"train without {cause}$"):
         dfl.unlearn(run, request, "retrain")
+
+
+@pytest.mark.parametrize("local", [None, dfl.LocalSteps(steps=1)])
+def test_a_study_of_trainers_says_if_their_local_steps_differ(local):
+    trainers = ["d-sgd", "gradient-tracking"]
+    study = dfl.benchmark(
+        "path",
+        "digits",
+        "logistic",
+        peers=3,
+        rounds=2,
+        trainer=trainers,
+        jobs=1,
+        local=local,
+    )
+    said = "local steps per round (d-sgd 10, gradient-tracking 1)"
+    assert (said in " ".join(str(study).split())) == (local is None)

@@ -43,12 +43,16 @@ from dfl_unlearn.reporting.results.merged_trials import (
     without_repeated_reference,
 )
 from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.setting_labels import entry_at
 from dfl_unlearn.reporting.results.study_names import StudyNames, is_request_axis
 from dfl_unlearn.reporting.results.sweep_dimensions import (
     GAP,
     Dimension,
 )
-from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
+from dfl_unlearn.reporting.results.sweep_join import (
+    number_repeated_names,
+    stored_config,
+)
 from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
@@ -126,7 +130,7 @@ class BenchmarkTable(ExportableTable):
         names = StudyNames(view)
         blocks = _blocks(list(read_trials(view, names)), names)
         selected = select_notes({block.title: block.rows for block in blocks})
-        notes = (*_absent_metrics(view, blocks), *selected)
+        notes = (*_absent_metrics(view, blocks), *_unequal_steps(view), *selected)
         return cls(
             view=view, columns=_columns(view, blocks), blocks=blocks, notes=notes
         )
@@ -338,3 +342,24 @@ def _absent_metrics(view: SweepView, blocks: Sequence[Block]) -> Iterator[Note]:
     measured = {metric for row in rows for metric in row.cells}
     if measured and (absent := sorted({*named_metrics(view)} - measured)):
         yield Note(f"Training alone gave no value of {', '.join(absent)}.")
+
+
+def _unequal_steps(view: SweepView) -> Iterator[Note]:
+    """Say so if the compared trainers got different local steps by default."""
+    axes = ",".join(view.axes)
+    if "training.trainer" not in axes or "training.local" in axes:
+        return
+    steps: dict[str, set[int]] = {}
+    for config in map(stored_config, view.cases):
+        trainer = entry_at(config, "training.trainer.use")
+        if trainer and (count := entry_at(config, "training.local.steps")):
+            steps.setdefault(trainer, set()).add(count)
+    if len({frozenset(counts) for counts in steps.values()}) > 1:
+        each = ", ".join(
+            f"{name} {' or '.join(map(str, sorted(counts)))}"
+            for name, counts in steps.items()
+        )
+        yield Note(
+            f"The trainers take different numbers of local steps per round ({each}). "
+            "To compare them at equal work, give all the same local=LocalSteps(...)."
+        )
