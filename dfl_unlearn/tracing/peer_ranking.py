@@ -138,6 +138,8 @@ class PeerRanking:
             f"{self.meaning} Its distance is how far that retraining moves the models, "
             f"and is largest for {farthest}."
         )
+        if self.run.config.peer_weighting != "uniform":
+            legend += " Both include the weight that passes to the other peers."
         if self.execution.engine == "ray":
             workers = count_of(self.execution.workers, "Ray worker")
             legend += f" The retrainings ran on {workers}."
@@ -162,9 +164,10 @@ def rank_peers(
 
     The test loss can hide a backdoor, whose planter may even appear to help. A value
     also depends on the peer's position; rank a run on ``"complete"`` to compare the
-    data alone. With large or constant learning rates, it depends much on the seed. If
-    training does not repeat bit for bit, as on another machine, both numbers include
-    that difference.
+    data alone. Unless ``peer_weighting`` is uniform, it includes the weight that passes
+    to the other peers. With large or constant learning rates, it depends much on the
+    seed. If training does not repeat bit for bit, as on another machine, both numbers
+    include that difference.
 
     Args:
         run: The trained run.

@@ -58,7 +58,8 @@ def influence_course(view: ResultsView, figure: Figure) -> None:
         f"Distance to a twin that has other samples in place of {course.what}. The "
         f"request arrives after round {course.arrival}. Lines are means over the "
         "peers, and bands their range. The legend gives the remaining influence in the "
-        "last round.",
+        "last round. The dashed line ends the logarithmic scale, and cuts off the "
+        "bands.",
         *course.notes,
     )
     keep_rows(figure, course.rows)

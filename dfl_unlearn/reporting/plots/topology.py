@@ -66,7 +66,8 @@ def topology(
 
     The source peer is circled; it and the most affected peers are named. White peers
     have not received any message that could carry its data. The colour scale is
-    logarithmic and ends at the source's initial fraction of the influence.
+    logarithmic and ends at the source's initial fraction of the influence. If the graph
+    changes over time, every panel has all of its edges, not only those of that round.
 
     Args:
         view: The topology and the influence.
