@@ -82,6 +82,25 @@ def test_a_study_is_silent_unless_a_correction_of_its_version_applies(tmp_path):
     assert "fine-tune" not in note
 
 
+@pytest.mark.parametrize("planters", [(1,), (1, 3)])
+def test_a_study_of_0_7_is_noted_only_with_several_backdoors(
+    planters, tmp_path, monkeypatch
+):
+    data, requests = dfl.PeerData.load("digits", peers=4), []
+    for peer in planters:
+        planted = {"trigger": dfl.Trigger(size=2), "target": peer, "fraction": 0.5}
+        data, request = dfl.backdoored(data, peer=peer, **planted)
+        requests.append(request)
+    study = STUDY | {"data": data, "peers": None, "request": requests[0]}
+    dfl.benchmark(
+        **study, protocols=["fine-tune"], metrics=["attack-success"], folder=tmp_path
+    )
+    mark_as_written_by("0.7.0", tmp_path)
+    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
+    noted = ["last backdoor" in note for note in corrections(tmp_path)]
+    assert noted == [True] * (len(planters) - 1)
+
+
 def test_every_version_with_corrections_can_be_noted():
     page = (HERE.parents[1] / "docs" / "corrections.md").read_text("utf-8")
     listed = {x.split()[2] for x in page.splitlines() if x.startswith("## Version ")}
