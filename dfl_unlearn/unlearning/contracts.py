@@ -49,7 +49,11 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     requests_with_seeded_noise,
 )
 from dfl_unlearn.unlearning.cost import Cost, ignores_schedule
-from dfl_unlearn.unlearning.declared_reads import holds_unreleased_state, sources_read
+from dfl_unlearn.unlearning.declared_reads import (
+    WatchedRun,
+    holds_unreleased_state,
+    sources_read,
+)
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
 from dfl_unlearn.unlearning.requests.forget_set_reach import shared_conditions
@@ -186,9 +190,10 @@ class Outcome:
 
     def __post_init__(self) -> None:
         """Tell the attempt's ledger how the guarantees stand after this request."""
-        if self.ledger is not self.run.ledger and not self.request.is_nothing:
+        run, _ = WatchedRun.opened(self.run)  # this is not the protocol's reading
+        if self.ledger is not run.ledger and not self.request.is_nothing:
             self.ledger.guarantees = partial(
-                _guarantees_after, self.run, self.protocol, self.reads, self.certificate
+                _guarantees_after, run, self.protocol, self.reads, self.certificate
             )
 
     @property
