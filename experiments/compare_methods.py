@@ -146,6 +146,7 @@ def dual_pairs(table: Comparison) -> pd.DataFrame:
         row["std ratio"] = round(base.std / dual.std, 2) if dual.std else math.nan
         better = [name for name, (before, after) in figures.items() if after < before]
         row["lower"] = ", ".join(better) or "nothing"
+        row["gap without unlearning"] = round(100 * by_name[setting, "original"].gap, 2)
         rows.append(row)
     return pd.DataFrame(rows)
 

@@ -3,6 +3,7 @@
     python experiments/tune_forget_learning_rate.py                  # digits
     python experiments/tune_forget_learning_rate.py oracle=false
     python experiments/tune_forget_learning_rate.py 'methods=["salun"]' write=true
+    python experiments/tune_forget_learning_rate.py trials=8         # equally many
 
 Good learning rates differ by two orders of magnitude between settings, so a comparison
 with a single rate would be arbitrary. The test set is never used: a fifth of the
@@ -14,12 +15,16 @@ This is not possible in practice, so the recipes are marked ``oracle_tuned``.
 forget accuracy should equal validation accuracy, or zero for wrong labels and for class
 unlearning.
 
+With ``trials``, every method gets that many values. A grid is extended while its best
+value lies at an end, and is refined otherwise.
+
 Prints the grid, and writes ``grid.csv`` and ``<data>.toml`` to
 ``runs/tune_forget_learning_rate``. With ``write=true``, the latter also replaces
 ``recipes/<data>.toml``.
 """
 
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
@@ -28,13 +33,15 @@ import numpy as np
 import pandas as pd
 from compare_methods import FULL as REPORTED
 from forget_sets import SETTINGS
+from grid_search import best_of, is_inside, search
 from method_cases import TRAININGS, Case, four, prepare, tried
 from method_recipes import Method, Recipes, with_batches, with_rates
 from numpy.typing import NDArray
-from settings import check_names, choose, folder_of, processes
+from settings import check_names, choose, folder_of, side_by_side
 
 from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.unlearning.methods.salun import SalUn
 from dfl_unlearn.unlearning.single_model.interface import methods
 
 RATE = ("optimizer", "learning_rate")
@@ -55,7 +62,7 @@ KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {
     "manif-smc": (RATE, (5e-4, 1e-3, 3e-3, 0.01)),
     "neg-grad-plus": (("beta",), (0.9, 0.97, 0.99)),
     "random-label": (("forget_learning_rate",), (0.01, 0.03, 0.1)),
-    "salun": (("forget_learning_rate",), (0.01, 0.03, 0.1)),
+    "salun": (RATE, (3e-3, 0.01, 0.03)),
     "scrub": (("forget_learning_rate",), (3e-4, 1e-3, 3e-3)),
     "sfron": (("forget_learning_rate",), (0.01, 0.03, 0.1, 0.3, 1.0)),
     "ssd": (("alpha",), (10.0, 30.0, 100.0)),
@@ -67,6 +74,8 @@ FACTORS = (0.003, 0.01, 0.03, 0.1)
 peer holds few of the classes, and forgets the others within an epoch."""
 RATELESS = ("fisher-forgetting", "influence-unlearning", "ssd")
 """Methods without a learning rate; ``KNOBS`` applies to them at a peer too."""
+BELOW_ONE = ("neg-grad-plus",)
+"""Methods whose value is a weight below 1. The search scales its distance from 1."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +88,7 @@ class Settings:
         network: Whether the methods run at a peer of a network.
         methods: Method names as in the tables; () selects all in ``KNOBS``.
         seeds: Seeds of training and forget sets, distinct from the comparison's.
+        trials: Values to try for each method; 0 tries only its grid.
         oracle: Whether to tune against a retrained model.
         write: Whether to overwrite the recipe file.
         workers: Processes; 0 is one per core.
@@ -89,6 +99,7 @@ class Settings:
     network: bool = False
     methods: tuple[str, ...] = ()
     seeds: tuple[int, ...] = (100, 101)
+    trials: int = 0
     oracle: bool = True
     write: bool = False
     workers: int = 0
@@ -115,7 +126,7 @@ class Settings:
 
 @dataclass(frozen=True, kw_only=True)
 class Try:
-    """Result of one method with one grid value in one case."""
+    """Deviations of one method with one value, shape ``(seeds, metrics)``."""
 
     setting: str
     name: str
@@ -127,10 +138,9 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
     recipes = method_recipes.of(settings.data, tuple(SETTINGS))
-    found: dict[tuple[str, str], dict[float, list[NDArray[np.float64]]]] = {}
+    found: dict[tuple[str, str], dict[float, NDArray[np.float64]]] = {}
     for one in tries(settings, recipes):
-        by_value = found.setdefault((one.setting, one.name), {})
-        by_value.setdefault(one.value, []).append(one.off)
+        found.setdefault((one.setting, one.name), {})[one.value] = one.off
     if not found:
         print("nothing was tuned: every method rejected every request; nothing written")
         return
@@ -141,8 +151,8 @@ def main(arguments: list[str] | None = None) -> None:
     tables = {name: dict(table) for name, table in recipes.tables.items()}
     grid: list[dict[str, Any]] = []
     for (setting, name), by_value in found.items():
-        gaps = {v: float(np.abs(np.mean(off, 0)).mean()) for v, off in by_value.items()}
-        best = min(gaps, key=gaps.__getitem__)
+        gaps = {value: gap_of(off) for value, off in by_value.items()}
+        best = best_of(gaps)
         table = setting + (method_recipes.NETWORK if settings.network else "")
         texts = []
         for value, gap in sorted(gaps.items()):
@@ -156,8 +166,11 @@ def main(arguments: list[str] | None = None) -> None:
                     "value": value,
                     "gap": round(100 * gap, 2),
                     "paired_gap": round(paired, 2),
+                    "chosen": value == best,
                 }
             )
+        if not is_inside(gaps):
+            texts.append("(the best value ends the grid)")
         print(f"{setting:12} {name:24} {'  '.join(texts)}", flush=True)
         method = tunable(recipes, setting)[name]
         tables.setdefault(table, {})[name] = table_of(
@@ -198,14 +211,15 @@ def how(settings: Settings) -> str:
         if shared
         else "other ones than those of the comparison,"
     )
+    trials = f", with {settings.trials} trials each" if settings.trials else ""
     return (
         f"last by tune_forget_learning_rate.py on seeds {settings.seeds}, {others} and "
-        "on validation rows"
+        f"on validation rows{trials}"
     )
 
 
 def tries(settings: Settings, recipes: Recipes) -> Iterator[Try]:
-    """Yield the result of every method with every grid value in every case."""
+    """Yield the result of every method with every value in every setting."""
     jobs = []
     for setting in settings.settings:
         found = tunable(recipes, setting)
@@ -213,39 +227,74 @@ def tries(settings: Settings, recipes: Recipes) -> Iterator[Try]:
         if settings.network:
             size = TRAININGS[settings.data].local_batch_size
             chosen = {name: with_batches(m, size) for name, m in chosen.items()}
-        for seed in settings.seeds:
-            case = Case(
-                training=TRAININGS[settings.data],
-                setting=setting,
-                network=settings.network,
-                seed=seed,
-                validation=True,
-            )
-            jobs.append((case, chosen, settings.oracle))
+        jobs.append((setting, chosen))
     workers = settings.workers or cores()
-    if workers == 1:
-        for job in jobs:
-            yield from tries_of(*job)
-        return
-    with processes(workers) as pool:
-        for found_tries in pool.map(tries_of, *zip(*jobs, strict=True)):
-            yield from found_tries
+    for found_tries in side_by_side(tries_of, settings, jobs, workers):
+        yield from found_tries
 
 
-def tries_of(case: Case, chosen: Mapping[str, Method], oracle: bool) -> list[Try]:
-    """Return every method's deviations in one case, for every grid value."""
-    prepared = prepare(case, chosen)
-    before, target = four(prepared.untouched), four(prepared.retrained)
-    found = []
-    for name, method in chosen.items():
-        for value in grid_of(method, case.network):
-            outcome = tried(prepared, tuned(method, value, case.network))
+def tries_of(settings: Settings, job: tuple[str, Mapping[str, Method]]) -> list[Try]:
+    """Return every method's deviations in one setting, for every value tried."""
+    setting, chosen = job
+    cases = [
+        Case(
+            training=TRAININGS[settings.data],
+            setting=setting,
+            network=settings.network,
+            seed=seed,
+            validation=True,
+        )
+        for seed in settings.seeds
+    ]
+    prepared = [prepare(case, chosen) for case in cases]
+    origins = [four(x.retrained if settings.oracle else x.untouched) for x in prepared]
+
+    def deviations(method: Method) -> NDArray[np.float64] | None:
+        found = []
+        for case, origin in zip(prepared, origins, strict=True):
+            outcome = tried(case, method)
             if isinstance(outcome, DflUnlearnError):
-                continue
+                return None
             after = four(outcome)
-            off = after - target if oracle else blind(case.setting, before, after)
-            found.append(Try(setting=case.setting, name=name, value=value, off=off))
+            off = after - origin if settings.oracle else blind(setting, origin, after)
+            found.append(off)
+        return np.array(found)
+
+    return [
+        Try(setting=setting, name=name, value=value, off=off)
+        for name, method in chosen.items()
+        for value, off in searched(settings, method, deviations).items()
+    ]
+
+
+def searched(
+    settings: Settings,
+    method: Method,
+    deviations: Callable[[Method], NDArray[np.float64] | None],
+) -> dict[float, NDArray[np.float64]]:
+    """Return a method's deviations by value, except where it rejects the request."""
+    found = {}
+    is_weight = methods.name_of(method) in BELOW_ONE and not settings.network
+
+    def mirrored(value: float) -> float:
+        return round(1 - value, 8) if is_weight else value
+
+    def score(scaled: float) -> float:
+        value = mirrored(scaled)
+        off = deviations(tuned(method, value, settings.network)) if value > 0 else None
+        if off is None:
+            return math.inf
+        found[value] = off
+        return gap_of(off)
+
+    grid = [mirrored(value) for value in grid_of(method, settings.network)]
+    search(score, grid, settings.trials)
     return found
+
+
+def gap_of(deviations: NDArray[np.float64]) -> float:
+    """Return the mean size of the deviations, after averaging them over the seeds."""
+    return float(np.abs(deviations.mean(0)).mean())
 
 
 def blind(
@@ -279,6 +328,10 @@ def tuned(method: Method, value: float, network: bool = False) -> Method:
     name = methods.name_of(method)
     if network and name not in RATELESS:
         return with_rates(method, value)
+    if isinstance(method, SalUn):
+        # Its retain steps apply the forget gradients too, through the shared momentum,
+        # so only one rate for both kinds of steps can make it gentle.
+        method = replace(method, forget_learning_rate=None)
 
     def changed(thing: Any, path: tuple[str, ...]) -> Any:
         first, *rest = path

@@ -57,6 +57,7 @@ def test_pairs_say_what_became_lower_and_where_nothing_did(script):
     assert pairs.loc["sfron", "lower"] == "paired gap, std"
     assert pairs.loc["sfron", "std ratio"] == 20
     assert pairs.loc["salun", "lower"] == "nothing"
+    assert pairs.loc["salun", "gap without unlearning"] == 30
 
 
 def test_a_store_reads_back_what_it_wrote_and_forgets_a_line_that_is_refused(
