@@ -6,7 +6,8 @@
 Peers with a Dirichlet partition train softmax regression on a small-world graph, with
 the default settings. One peer adds a backdoor to half of its samples of other classes
 than 0. A request removes these samples, that whole peer, or a class at all peers.
-Nothing is tuned, and the seeds had no part in choosing any preset.
+The rows ``kfac`` are ``wu2026`` with a Kronecker-factored Fisher matrix in place of its
+diagonal. The seeds had no part in choosing any preset, or that variant's damping.
 
 ``table.csv`` in ``runs/non_iid`` has a row per dataset, seed, request and method. Its
 ``remaining`` is the attack success rate, or the test accuracy on the removed class, and
@@ -48,9 +49,13 @@ from dfl_unlearn.errors import RefusedError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.unlearning.contracts import Outcome
 
+DIAGONAL = NewtonFisher.preset("wu2026")
+KRONECKER = replace(DIAGONAL, curvature="kfac", sparsify=None, damping=0.0)
 PROTOCOLS = {
     "own-models": NewtonFisher.preset("own-models"),
-    "wu2026": NewtonFisher.preset("wu2026"),
+    "wu2026": DIAGONAL,
+    "kfac, one step": KRONECKER,
+    "kfac, two steps": replace(KRONECKER, newton_steps=2),
     "lamri2026": RrDu.preset("lamri2026"),
 }
 TARGET = 0  # the backdoor's class
@@ -67,7 +72,7 @@ class Settings:
     alpha: float = 0.3
     patch: int = 6
     rounds: int | None = None
-    seeds: tuple[int, ...] = (401, 402, 403)
+    seeds: tuple[int, ...] = (411, 412, 413)
     workers: int = 0
 
     def __post_init__(self) -> None:
