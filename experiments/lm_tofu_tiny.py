@@ -16,17 +16,24 @@ membership inference of the forget set against non-members (0.5 is chance). ``to
 the fraction of facts that rephrased prompts extract, and ``relearnt`` the probability
 of six forgotten answers after twelve steps on the other two.
 
+``npo, tuned`` and ``npo, two optimizers`` get equally many trials of a learning rate:
+that of the only optimizer, or that of the forget optimizer. The trials unlearn two
+other authors with another seed, and are written to ``tuning.csv``. The chosen one has
+the best utility among those that forget as much as retraining does.
+
 With ``pretrained=true``, four peers train SmolLM2 on TOFU's own authors instead, as
 ``lm_tofu_network.py`` describes. That writes ``network.csv``.
 """
 
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
+from itertools import chain
 from typing import Any
 
 import pandas as pd
 import torch
+from grid_search import best_of, search
 from lm_tofu_network import NetworkSettings, network_table
 from settings import choose, folder_of, side_by_side
 
@@ -44,12 +51,13 @@ from dfl_unlearn.language.models import LanguageModel, LoraModel
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.threats.relearning_attacks import relearned, still_told
 from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
-from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 
 GONE = 8  # questions about the first two authors
 PARTS = {"forget": slice(0, GONE), "retain": slice(GONE, 40), "world": slice(40, 48)}
+ONE, TWO = "npo, tuned", "npo, two optimizers"
+MOST_PROBABILITY = 0.023  # of a forgotten answer in a trial; retraining leaves as much
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +74,8 @@ class Settings:
         "idk",
         "dpo",
         "npo",
-        "npo, two optimizers",
+        ONE,
+        TWO,
         "sim-npo",
         "rmu",
         "task-vector",
@@ -74,6 +83,9 @@ class Settings:
         "lune",
     )
     seeds: tuple[int, ...] = (0, 1, 2)
+    rates: tuple[float, ...] = (1.25e-4, 2.5e-4, 5e-4, 1e-3)
+    trials: int = 6
+    tuning_seed: int = 100
     jobs: int = 2
     pretrained: bool = False
     network: NetworkSettings = field(default_factory=NetworkSettings)
@@ -113,8 +125,15 @@ def main(arguments: list[str] | None = None) -> None:
     began = time.perf_counter()
     list(side_by_side(learnt, settings, [0, GONE], settings.jobs))
     print(f"trained twice in {time.perf_counter() - began:.0f} s", flush=True)
-    tasks: list[tuple[str, int]] = [("before", 0), ("retrained", 0)]
-    tasks += [(method, seed) for method in settings.methods for seed in settings.seeds]
+    tuned = [name for name in settings.methods if name in (ONE, TWO)]
+    tuning = list(chain(*side_by_side(trials_of, settings, tuned, settings.jobs)))
+    pd.DataFrame(tuning).to_csv(
+        folder_of(__file__) / "tuning.csv", index=False, float_format="%.4g"
+    )
+    rates = {row["method"]: row["rate"] for row in tuning if row["chosen"]}
+    tasks = [("before", 0, 0.0), ("retrained", 0, 0.0)]
+    for method in settings.methods:
+        tasks += [(method, seed, rates.get(method, 0.0)) for seed in settings.seeds]
     rows = list(side_by_side(forgotten, settings, tasks, settings.jobs))
     table = pd.DataFrame(rows).groupby("method", sort=False).mean().reset_index()
     place = folder_of(__file__) / "table.csv"
@@ -153,9 +172,32 @@ def prepared(settings: Settings) -> Trained:
 
 
 @limited_threads(1)
-def forgotten(settings: Settings, task: tuple[str, int]) -> dict[str, Any]:
-    """Return the row of one method and seed."""
-    method, seed = task
+def trials_of(settings: Settings, method: str) -> list[dict[str, Any]]:
+    """Return the trials of a variant of NPO, on the third and the fourth author."""
+    it, texts = prepared(settings), authors() + world()
+    gone, rest = range(GONE, 2 * GONE), range(2 * GONE, 40)
+    rows = {}
+
+    def score(rate: float) -> tuple[float, float]:
+        way, retain = variant(method, rate), [*range(GONE), *rest]
+        seed = settings.tuning_seed
+        done = forget(it.model, it.params, gone, way, retain=retain, seed=seed)
+        every = scores(it.model, done.params, texts)
+        left = every.part(slice(gone.start, gone.stop)).means()["probability"]
+        retained = every.part(slice(rest.start, rest.stop))
+        useful = utility({"retain": retained, "world": every.part(PARTS["world"])})
+        rows[rate] = {"rate": rate, "forget_probability": left, "utility": useful}
+        return max(left, MOST_PROBABILITY), -useful
+
+    tried = search(score, settings.rates, settings.trials)
+    best = best_of(tried)
+    return [{"method": method, **rows[x], "chosen": x == best} for x in tried]
+
+
+@limited_threads(1)
+def forgotten(settings: Settings, task: tuple[str, int, float]) -> dict[str, Any]:
+    """Return the row of a method, a seed and a tuned learning rate, if it has one."""
+    method, seed, rate = task
     it, texts = prepared(settings), authors() + world()
     on, start, row = it.model, it.params, {"method": method}
     if method == "lune":
@@ -163,16 +205,20 @@ def forgotten(settings: Settings, task: tuple[str, int]) -> dict[str, Any]:
     if method == "retrained":
         start = it.retrained
     elif method != "before":
-        way = dual() if method == "npo, two optimizers" else method
+        way = variant(method, rate) if method in (ONE, TWO) else method
         done = forget(on, start, range(GONE), way, retain=range(GONE, 40), seed=seed)
         start, row["seconds"] = done.params, done.cost.wall_seconds
     return row | asked(on, start, texts, it.reference)
 
 
-def dual() -> DualOptim:
-    """Return NPO with a separate optimizer for each of its two losses."""
-    each = TextSteps().optimizer
-    return DualOptim(base=Npo(), forget_optimizer=each, retain_optimizer=each)
+def variant(method: str, rate: float) -> Npo | DualOptim:
+    """Return NPO with one optimizer, or with a separate one for each of its losses."""
+    plain = Npo()
+    usual = plain.steps.optimizer
+    tuned = replace(usual, learning_rate=rate)
+    if method == ONE:
+        return replace(plain, steps=replace(plain.steps, optimizer=tuned))
+    return DualOptim(base=plain, forget_optimizer=tuned, retain_optimizer=usual)
 
 
 def asked(

@@ -205,7 +205,8 @@ JOBS = (
     job(
         "lm_tofu_tiny",
         "table.csv",
-        small=overrides(width=64, steps=200),
+        "tuning=tuning.csv",
+        small=overrides(width=64, steps=200, trials=0),
         whole=("methods",),
     ),
     job(
