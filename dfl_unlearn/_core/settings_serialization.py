@@ -25,7 +25,7 @@ from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn._core.tuning_record import tuning_entry
 from dfl_unlearn.registry import Registry
 
-RELEASE = 8
+RELEASE = 9
 """Releases 1 and 2 are both called 0.1.0; from 3, which is 0.2.0, each adds 0.1."""
 CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
     1: {
