@@ -155,14 +155,16 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tasks", nargs="*", default=TASKS)
     parser.add_argument("--cache", type=Path, help="a folder for retrain's results")
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     options, rows = parser.parse_args(), []
     for name in options.tasks:
         task, folder = TASKS[name], options.cache and options.cache / name
         rate = tuned_rate(task, folder)
-        table = pd.DataFrame({s: compared(task, rate, s, folder) for s in SEEDS}).T
+        seeds = options.seeds
+        table = pd.DataFrame({s: compared(task, rate, s, folder) for s in seeds}).T
         print(f"{name}, learning rate {rate:g}")
         print(table.round(3).to_string(), flush=True)
-        rows.append(table_row(name, planned(task, rate, SEEDS[0]), table.median()))
+        rows.append(table_row(name, planned(task, rate, seeds[0]), table.median()))
     print(*rows, sep="\n")
 
 

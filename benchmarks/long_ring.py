@@ -7,8 +7,7 @@ withdraws. All settings are the defaults. It prints the rows of the table in
     python benchmarks/long_ring.py
 """
 
-import pandas as pd
-from users_models import data_file
+from long_graphs import patients
 
 import dfl_unlearn as dfl
 
@@ -17,14 +16,9 @@ REQUEST = dfl.ForgetRequest.whole_peer(3)
 PROTOCOLS = {
     "retrain": "retrain",
     "fast-retrain": "fast-retrain",
+    'FastRetrain(solver="summed")': dfl.FastRetrain(solver="summed"),
     'FastRetrain(solver="token")': dfl.FastRetrain(solver="token"),
 }
-
-
-def patients():
-    table = pd.read_csv(data_file("parkinsons/parkinsons_updrs.tsv"), sep="\t")
-    table = table.drop(columns="motor_UPDRS")  # it is a part of the target
-    return dfl.PeerData.from_table(table, "total_UPDRS", peer="subject#")
 
 
 def squared_error(outcome):

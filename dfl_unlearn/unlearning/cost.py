@@ -4,15 +4,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, ClassVar
 
-from dfl_unlearn.engine.events.communication_cost import count_traffic
-from dfl_unlearn.engine.failures.plan import MarkovChurn, NetworkSplit, ScheduledChurn
 from dfl_unlearn.engine.messages.simulated_time import (
-    sample_gradients_in_rounds,
     simulated_unlearning_seconds,
     unattributed_sample_gradients,
     waiting_round_seconds,
 )
-from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.messages.log import MessageLog
@@ -135,40 +131,6 @@ def add_communication_cost(
             requester=requester,
             rounding=rounding,
         ),
-    )
-
-
-def excess_over_training_notes(cost: Cost, run: "TrainedRun") -> tuple[str, ...]:
-    """Return a note if repeating the run's training on its data would cost less."""
-    config, history = run.config, run.history and run.history.final
-    if history is None or not config.local.known or is_closed_form(config, 0):
-        return ()
-    setup, seconds = run.setup, history.simulated_seconds
-    amounts: dict[str, tuple[float, float]] = {
-        "gradients": (
-            cost.gradient_evaluations,
-            sample_gradients_in_rounds(setup, range(config.rounds)),
-        ),
-        "bytes": (
-            cost.payload_bytes,
-            count_traffic([(setup, 0, config.rounds)]).bytes[-1],
-        ),
-    }
-    if seconds is not None and history.rounds[-1] == config.rounds:
-        amounts["simulated time"] = cost.simulated_seconds, seconds[-1]
-    outages = MarkovChurn | ScheduledChurn | NetworkSplit
-    if any(isinstance(model, outages) for model in config.faults.models):
-        # Unlike training, retrain waits for absent peers, and sends to them.
-        amounts = {"gradients": amounts["gradients"]}
-    ratios = [
-        f"{ours / training:,.2f} times the {name}"
-        for name, (ours, training) in amounts.items()
-        if ours > training > 0
-    ]
-    if not ratios:
-        return ()
-    return (
-        f"it took {' and '.join(ratios)} of training, so retrain is cheaper in that",
     )
 
 

@@ -138,8 +138,9 @@ def test_an_attempt_of_0_6_keeps_evaluation_mode(name):
     with algorithms_of(VERSION_0_6):
         earlier, passes = executed(name)
     assert None in passes
-    uncapped = ("uncapped_steps",) if name == "fast-retrain, summed" else ()
-    assert earlier.chosen["earlier_steps"] == ("evaluation_mode", *uncapped)
+    summed = ("requester_root", "three_passes", "uncapped_steps")
+    others = summed if name == "fast-retrain, summed" else ()
+    assert earlier.chosen["earlier_steps"] == ("evaluation_mode", *others)
     stated = replace(ENTRIES[name], **earlier.chosen)
     assert executed(name, protocol=stated)[1] == passes
     assert "earlier_steps" not in executed(name)[0].chosen

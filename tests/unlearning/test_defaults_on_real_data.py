@@ -76,7 +76,6 @@ SETTINGS = {  # data, model, request and training
 LOSSES = {
     ("constant learning rate", "newton-fisher"),
     ("one class each", "at-peer"),
-    ("Parkinson's, MLP", "fast-retrain"),  # the long ring leaves it only 20 steps
 }
 """The cells that lose accuracy; all others must keep it."""
 
@@ -127,7 +126,7 @@ def test_a_default_is_not_worse_than_retraining_in_silence(setting, protocol):
 
 def test_the_token_beats_retraining_where_the_shortest_plan_does_not():
     run, retrained = trained_and_retrained("Parkinson's, MLP")
-    summed = unlearn(run, PEER, "fast-retrain")
+    summed = unlearn(run, PEER, FastRetrain(solver="summed"))
     token = unlearn(run, PEER, FastRetrain(solver="token"))
     outcomes = summed, retrained, token
     scores = [score(run, each.data, each.state.params) for each in outcomes]

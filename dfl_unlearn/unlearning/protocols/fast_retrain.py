@@ -6,11 +6,13 @@ easy the problem is. This baseline gives retraining the solvers of ``newton-fish
 better trainers, and reuse nothing of the trained model.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
+import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
@@ -18,6 +20,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -31,6 +34,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_5,
     VERSION_0_6,
+    VERSION_0_7,
     active_release,
 )
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, retain_set_only
@@ -38,16 +42,15 @@ from dfl_unlearn.unlearning.certificates.retain_objective import network_objecti
 from dfl_unlearn.unlearning.chosen_options import (
     EVALUATION_MODE,
     NO_AUGMENTATION,
+    REQUESTER_ROOT,
+    TIGHT_TOLERANCE,
     check_earlier_steps,
     chosen_earlier_steps,
     resolved,
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.cost import (
-    add_communication_cost,
-    excess_over_training_notes,
-)
+from dfl_unlearn.unlearning.cost import add_communication_cost
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     can_subsample,
     chosen_subsampling,
@@ -57,6 +60,7 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
     gather_forget_set_at_requester,
 )
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import TOKEN_STEPS, Sampler
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
@@ -66,9 +70,11 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
     chosen_token_options,
     plan_route,
 )
+from dfl_unlearn.unlearning.protocols.summed_steps.centre import centre_of
 from dfl_unlearn.unlearning.protocols.summed_steps.choice import (
     default_solver,
     token_can_walk,
+    too_few_steps,
     was_summed_in_0_5,
     was_summed_in_0_6,
 )
@@ -80,11 +86,20 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
     restrict_to_final_members,
     with_present_peers,
 )
+from dfl_unlearn.unlearning.retraining_cost import excess_over_retraining_notes
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _SOLVER_STEPS = ("subsample_from_10000",)
-_ALL_STEPS = (*TOKEN_STEPS, *_SOLVER_STEPS, *EARLIER_STEPS, NO_AUGMENTATION)
+_CONVEX_STEPS = (*_SOLVER_STEPS, REQUESTER_ROOT, TIGHT_TOLERANCE)
+_ALL_STEPS = (*TOKEN_STEPS, *_CONVEX_STEPS, *EARLIER_STEPS, NO_AUGMENTATION)
+_SOLVERS = ("summed", "token", "gossip", "convex")
+_TOLERANCE = 0.1  # gossip training itself ends several times as far from the minimizer
+_LEAST_SCALE = 100  # of the first gradient over l2; below it, the tolerance shrinks
+_SAVING = (
+    "that saves nothing over retrain; solver='summed' needs far fewer gradients and "
+    "bytes, and its error may be larger or smaller"
+)
 _Fit = tuple[str, tuple[Assumption, ...]]
 """The solver in words, and its assumptions besides the training data."""
 
@@ -98,7 +113,7 @@ class FastRetrain(SupportAttributes):
     Any other model is trained from its initial parameters, as ``solver`` says. None of
     them reads the trained model or the forget set, so the
     status is ``exact``: the result is what the same procedure gives without the forget
-    set. It is not bitwise the result of ``retrain``, which repeats gossip training.
+    set. Only the solver ``gossip`` gives bitwise the result of ``retrain``.
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
     A table's statistics forget as they do with ``retrain``.
 
@@ -107,10 +122,14 @@ class FastRetrain(SupportAttributes):
     language model, for a convex model without ``l2``, and after training by foreign
     code. Weights look pretrained if a matrix has a singular value above 1.2 times that
     of independent entries; this test decides no certificate's status. On a directed
-    graph or with one peer, where no token can walk, the solver is always ``summed``.
+    graph or with one peer, where no token can walk, ``summed`` takes its place. If the
+    plan gives a regression fewer than 45 summed steps, the solver is ``gossip``.
 
-    **The plan of summed steps** reads the architecture, the settings, the topology, the
-    requester and the numbers of stored samples. The outcome's notes state it.
+    **Sums** go to the graph's centre and back, after the requester has announced the
+    request. Under faults, that is the centre of the peers that have not left.
+
+    **The plan of summed steps** reads the architecture, the settings, the topology and
+    the numbers of stored samples. The outcome's notes state it.
 
     1. It aims at 22 % of training's gradients and 30 % of its simulated time, but at no
        fewer than 90 steps. Beyond 600 steps of a peer in training, that number grows
@@ -119,7 +138,7 @@ class FastRetrain(SupportAttributes):
        least 128 samples.
     2. It stops after three passes over the data, since more would memorize wrong
        labels. With crops or flips, the passes grow in proportion to a peer's steps
-       beyond 600.
+       beyond 600. A regression has no such limit.
     3. It takes fewer steps, on larger batches, until it needs at most 80 % of
        training's gradients, bytes and simulated time. These are computed without faults
        and with the default ``NetworkClock``. Foreign training sets no such cap.
@@ -130,20 +149,24 @@ class FastRetrain(SupportAttributes):
 
     The cap in 3 refers to training on all samples, so that the request, faults and the
     clock do not change the model. The plan can therefore cost more than a retraining
-    that is much cheaper than training was. Under churn or a network split, the note on
-    costs compares only gradients, since ``retrain`` also waits for absent peers.
+    that is much cheaper than training was. A note then gives the ratios, which under
+    faults refer to what ``retrain`` would take under the same faults.
 
     The token applies the run's crops and flips and uses training mode, as summed steps
     do.
 
     Attributes:
         tolerance: The solver stops when the model is provably within this L2 distance
-            of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
+            of the minimizer, > 0. The default, 0.001, is replaced by 0.1, which is as
+            accurate; ``earlier_steps=("tight_tolerance",)`` keeps it. The solver also
+            reduces the first gradient's norm to a hundredth of ``tolerance`` times
+            itself, so that small targets or a large ``l2`` do not stop it early.
         hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
-            pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
-            chooses as above. A strongly convex model always has the solver ``convex``.
+            pretrained weights. ``token`` is the walk of ``rr-du`` without noise.
+            ``gossip`` is ``retrain``. None chooses as above. A strongly convex model
+            always has the solver ``convex``.
         sampler: For the token, as in ``RrDu``.
         subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
         earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
@@ -161,20 +184,18 @@ class FastRetrain(SupportAttributes):
 
     tolerance: float = NewtonFisher.residual_cap
     hops: int | None = None
-    solver: Literal["summed", "token", "convex"] | None = None
+    solver: Literal["summed", "token", "gossip", "convex"] | None = None
     sampler: Sampler | None = None
     subsampled_newton: bool | None = None
     earlier_steps: tuple[str, ...] = ()
 
-    supports = ProtocolSupport(
-        claim="exact",
-        reads=frozenset({"samples"}),
-        serves_faults=True,
-        serves_absent_owner=True,
-        serves_local_layers=False,
-        serves_graphs=True,
-        refits_preprocessing=True,
-    )
+    @property
+    def supports(self) -> ProtocolSupport:
+        """What it supports; gossip runs without a requester that leaves."""
+        support = replace(Retrain.supports, serves_local_layers=False)
+        if self.solver == "gossip":
+            return support
+        return replace(support, reads=frozenset({"samples"}), without_requester=False)
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -182,7 +203,7 @@ class FastRetrain(SupportAttributes):
             return {}
         if scale.strong_convexity:
             return {"tolerance": log_range(0.001, 10.0)}
-        if self.solver == "summed":
+        if self.solver in ("summed", "gossip"):
             return {}
         return {"hops": scale.affordable(scale.batches / RrDu.local_batches)}
 
@@ -193,11 +214,11 @@ class FastRetrain(SupportAttributes):
         if self.hops is not None:
             validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
         if self.solver is not None:
-            validate.one_of(("summed", "token", "convex"), solver=self.solver)
-        if self.solver == "summed" and self.hops is not None:
+            validate.one_of(_SOLVERS, solver=self.solver)
+        if self.solver in ("summed", "gossip") and self.hops is not None:
             raise wrong(
-                f"hops: must be left out with solver='summed', got {self.hops}; only "
-                "solver='token' takes hops"
+                f"hops: must be left out with solver={self.solver!r}, got {self.hops}; "
+                "only solver='token' takes hops"
             )
         check_earlier_steps(self.earlier_steps, _ALL_STEPS)
         self._walk()
@@ -208,20 +229,21 @@ class FastRetrain(SupportAttributes):
         if isinstance(run.model, RidgeHead):
             return {"solver": "convex"}
         if _is_strongly_convex(run):
-            return {
-                "solver": "convex",
-                **chosen_subsampling(self.subsampled_newton, run),
-                **chosen_earlier_steps(self.earlier_steps, _SOLVER_STEPS, run),
-            }
+            return self._convex_options(run)
         solver = self.solver or ("token" if self.hops else None)
         if solver is None and active_release() > VERSION_0_6:
             solver, _ = default_solver(run)
+            may_fall_back = solver == "summed" and active_release() > VERSION_0_7
+            if may_fall_back and too_few_steps(run, self.earlier_steps):
+                solver = "gossip"
         elif solver is None:
             rules = {VERSION_0_5: was_summed_in_0_5, VERSION_0_6: was_summed_in_0_6}
             was_summed = rules.get(active_release())
             solver = "summed" if was_summed and was_summed(run) else "token"
         options: dict[str, Any] = {"solver": solver}
-        possible: tuple[str, ...] = (*EARLIER_STEPS, EVALUATION_MODE)
+        if solver == "gossip":
+            return options
+        possible: tuple[str, ...] = (*EARLIER_STEPS, EVALUATION_MODE, REQUESTER_ROOT)
         if solver == "token":
             options |= chosen_token_options(self._walk(), run, TOKEN_STEPS)
             possible = ()
@@ -229,6 +251,17 @@ class FastRetrain(SupportAttributes):
             possible = (*possible, NO_AUGMENTATION)
         stated = (*self.earlier_steps, *options.get("earlier_steps", ()))
         return options | chosen_earlier_steps(stated, possible, run)
+
+    def _convex_options(self, run: TrainedRun) -> dict[str, Any]:
+        options = {
+            "solver": "convex",
+            **chosen_subsampling(self.subsampled_newton, run),
+            **chosen_earlier_steps(self.earlier_steps, _CONVEX_STEPS, run),
+        }
+        is_tight = TIGHT_TOLERANCE in options.get("earlier_steps", ())
+        if self.tolerance == FastRetrain.tolerance and not is_tight:
+            options["tolerance"] = _TOLERANCE
+        return options
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject private training, whose guarantee a noiseless solver would void."""
@@ -260,8 +293,10 @@ class FastRetrain(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state in which every peer holds the newly fitted model."""
-        peers = ProtocolContext(self, run, request, rng)
         protocol = resolved(self, run)
+        if protocol.solver == "gossip":
+            return self._by_gossip(run, request, rng)
+        peers = ProtocolContext(self, run, request, rng)
         fitting = partial(protocol._fitting(run), protocol, peers)
         if protocol.solver == "token" or not run.config.faults.unreliable:
             fit = fitting()
@@ -271,8 +306,24 @@ class FastRetrain(SupportAttributes):
         peers.notes.insert(0, solver)
         outcome = peers.outcome(certificate=_certificate(run, request, fit))
         cost = add_communication_cost(outcome.cost, outcome.messages, run, peers.root)
-        excess = excess_over_training_notes(cost, replace(run, data=peers.retain))
+        excess = excess_over_retraining_notes(cost, run, request, peers.retain)
         return replace(outcome, notes=(*outcome.notes, *excess))
+
+    def _by_gossip(
+        self, run: TrainedRun, request: ForgetRequest, rng: RngTree
+    ) -> Outcome:
+        """Return the outcome of ``retrain`` as this protocol's, with the reason."""
+        outcome = Retrain().unlearn(run, request, rng)
+        assert outcome.certificate is not None
+        note = "solver gossip: the training is repeated, as its options say"
+        if reason := too_few_steps(run, self.earlier_steps):
+            note = f"solver gossip: the training is repeated, since {reason}; {_SAVING}"
+        return replace(
+            outcome,
+            protocol=self,
+            certificate=replace(outcome.certificate, method="fast-retrain"),
+            notes=(note, *outcome.notes),
+        )
 
     def _reason(self, run: TrainedRun) -> str:
         if self.solver == "convex":
@@ -301,6 +352,26 @@ class FastRetrain(SupportAttributes):
 
 def _is_strongly_convex(run: TrainedRun) -> bool:
     return run.model.convex and run.model.l2 > 0
+
+
+@contextmanager
+def _summing_at_centre(protocol: FastRetrain, peers: ProtocolContext) -> Iterator[None]:
+    """Announce the request, and make the centre the root of the block's sums."""
+    announcer, transport = peers.root, peers.transport
+    if REQUESTER_ROOT in protocol.earlier_steps:
+        if protocol.solver == "summed":
+            transport.announce(announcer)
+        yield
+        return
+    absent = []
+    if isinstance(transport, FaultyTransport):
+        absent = np.flatnonzero(~transport.members).tolist()
+    transport.announce(announcer)
+    peers.root = centre_of(transport.topology, absent)
+    try:
+        yield
+    finally:
+        peers.root = announcer
 
 
 def _fit_with_present_peers(
@@ -337,10 +408,16 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     run, request = peers.run, peers.request
     objective = network_objective(run, peers.retain)
     zero = torch.zeros(run.model.size, dtype=torch.float64)
-    target = protocol.tolerance * run.model.l2
-    newton = protocol._newton()
-    path = correct_mean_model(newton, peers, objective, zero, target=target)
-    if not path.residuals[-1] <= target:
+    # The distance to the minimizer is at most the gradient's norm over l2.
+    scale = run.model.l2
+    if TIGHT_TOLERANCE not in protocol.earlier_steps:
+        # The solver's first sum gives the peers this norm, so it is not counted.
+        first = float(objective.gradient(zero).norm())
+        scale = min(scale, first / _LEAST_SCALE) or scale
+    newton, target = protocol._newton(), protocol.tolerance * scale
+    with _summing_at_centre(protocol, peers):
+        path = correct_mean_model(newton, peers, objective, zero, target=target)
+    if not path.residuals[-1] <= protocol.tolerance * run.model.l2:
         raise NumericalError(
             f"tolerance: must be at least the {path.residuals[-1] / run.model.l2:.3g} "
             f"that fast-retrain reached, got {protocol.tolerance:g}; raise it, or "
@@ -364,8 +441,12 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Take the planned steps; all peers receive each one, so no model is sent."""
     run, request = peers.run, peers.request
-    plan = StepPlan.of(run, peers.root, protocol.earlier_steps)
-    peers.adopt(train_by_summed_steps(peers, plan, protocol.earlier_steps))
+    earlier = protocol.earlier_steps
+    # The plan is that of the whole graph, whichever peers have left by faults.
+    root = peers.root if REQUESTER_ROOT in earlier else centre_of(run.topology)
+    plan = StepPlan.of(run, root, earlier)
+    with _summing_at_centre(protocol, peers):
+        peers.adopt(train_by_summed_steps(peers, plan, earlier))
     limit = plan.limit and f", {plan.limit}"
     peers.notes.append(
         f"plan: {plan.steps} steps of {plan.batch_size:,} samples{limit}"

@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn import functional
 
 from dfl_unlearn import (
+    FastRetrain,
     FlatModel,
     ForgetRequest,
     NewtonFisher,
@@ -194,7 +195,11 @@ def test_samples_without_weight_might_as_well_be_absent(forced):
     assert first.theta.equal(second.theta)
 
 
-@pytest.mark.parametrize("protocol", ["newton-fisher", "fast-retrain"])
+@pytest.mark.parametrize(
+    "protocol",
+    ["newton-fisher", FastRetrain(earlier_steps=("tight_tolerance",))],
+    ids=["newton-fisher", "fast-retrain"],
+)
 def test_small_runs_keep_their_results(protocol):
     run = trained()
     with algorithms_of(VERSION_0_3):

@@ -57,7 +57,8 @@ def test_the_result_is_bitwise_independent_of_the_forget_set(model, request_):
 
 def test_lbfgs_costs_what_newton_from_zero_does_without_its_broadcast():
     run = trained("logistic")
-    fast = unlearn(run, SAMPLES, "fast-retrain").cost
+    tight = FastRetrain(earlier_steps=("requester_root", "tight_tolerance"))
+    fast = unlearn(run, SAMPLES, tight).cost
     from_zero = NewtonFisher(scope="view_joint", recovery_rounds=0)
     newton = unlearn(run, SAMPLES, from_zero).cost
     assert fast.gradient_evaluations == newton.gradient_evaluations > 0

@@ -135,7 +135,7 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
         monkeypatch.setattr(choice, "LEAST_SAMPLES", sum(SIZES))
         assert FastRetrain().chosen_options(run) == {
             "solver": "summed",
-            "earlier_steps": UNCAPPED,
+            "earlier_steps": ("requester_root", "three_passes", *UNCAPPED),
         }
     assert solver(run, hops=9) == solver(run, solver="token") == "token"
     xavier, pretrained = network(), network()
@@ -149,7 +149,7 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
         assert {solver(each) for each in others} == {"token"}
         assert FastRetrain().chosen_options(run) == {
             "solver": "summed",
-            "earlier_steps": plan.EARLIER_STEPS,
+            "earlier_steps": tuple(sorted((*plan.EARLIER_STEPS, "requester_root"))),
         }
     with algorithms_of(VERSION_0_4):
         assert solver(run) == "token"

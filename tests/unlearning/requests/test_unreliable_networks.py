@@ -397,12 +397,13 @@ def test_harmless_faults_cost_no_padding_and_change_no_result(fault, monkeypatch
     assert padded.progress.end == outcome.progress.end
 
 
-def test_retrain_is_not_called_faster_if_it_waits_for_the_same_peer():
+def test_the_note_on_costs_counts_that_retrain_waits_for_the_same_peer():
     away = ScheduledChurn(events=((11, 3, "down"), (150, 3, "up")))
     run = trained((away,))
     fast, full = (unlearn(run, SOME, x) for x in ("fast-retrain", "retrain"))
     assert full.cost.simulated_seconds > 2 * run.history.simulated_seconds[-1]
-    assert not any("times the simulated time" in note for note in fast.notes)
+    ratio = fast.cost.simulated_seconds / full.cost.simulated_seconds
+    assert any(f"{ratio:.2f} times the simulated time" in note for note in fast.notes)
     lossy = unlearn(trained((MessageLoss(p=0.1),)), SOME, "fast-retrain")
     assert any("times the simulated time" in note for note in lossy.notes)
 

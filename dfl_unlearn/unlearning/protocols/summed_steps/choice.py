@@ -1,23 +1,25 @@
-"""Whether a neural network is retrained by summed steps or by a token, and why.
+"""Whether a neural network is retrained by summed steps, a token or gossip, and why.
 
-The choice reads the architecture, the initial parameters and the topology. It decides
-no certificate's status.
+The choice reads the architecture, the initial parameters, the topology and the plan of
+summed steps. It decides no certificate's status.
 """
 
 import math
+from collections.abc import Sequence
 from typing import Literal
 
 import torch
-from scipy.stats import ks_2samp
 from torch import Tensor
 
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
+from dfl_unlearn.unlearning.protocols.summed_steps.centre import centre_of
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import step_work
 
 _MOST_PARAMETERS = 2**21
 LEAST_SAMPLES = 5_000  # below which 0.5.0 and 0.6.0 took the token
+_REGRESSION_STEPS = 45  # half of what a plan aims at; fewer underfit
 _SPIKE = 1.2  # drawn weights stay near 1, and pretrained ones reach 2 or more
 
 
@@ -32,6 +34,19 @@ def default_solver(run: TrainedRun) -> tuple[Literal["summed", "token"], str]:
     if not looks_untrained(run.untrained_model):
         return "token", "the initial weights look pretrained"
     return "summed", "the initial weights look untrained"
+
+
+def too_few_steps(run: TrainedRun, earlier: Sequence[str] = ()) -> str:
+    """Return why gossip must replace summed steps, as such a clause, or ""."""
+    if not (plan.is_regression(run) and plan.can_repeat_training(run)):
+        return ""
+    steps = plan.StepPlan.of(run, centre_of(run.topology), earlier).steps
+    if steps >= _REGRESSION_STEPS:
+        return ""
+    return (
+        f"the cap on costs leaves {steps} summed steps, and a regression needs "
+        f"{_REGRESSION_STEPS}"
+    )
 
 
 def token_can_walk(run: TrainedRun) -> bool:
@@ -60,7 +75,7 @@ def _spike(weights: Tensor) -> float:
 
 def _is_ordinary(run: TrainedRun) -> bool:
     is_network = type(run.model) is FlatModel and not run.model.convex
-    return is_network and run.config.local.known and not run.imported
+    return is_network and plan.can_repeat_training(run)
 
 
 def was_summed_in_0_6(run: TrainedRun) -> bool:
@@ -99,6 +114,8 @@ def _starts_as_pytorch_does(run: TrainedRun) -> bool:
 
 def _look_alike(one: Tensor, other: Tensor) -> bool:
     """Return whether two samples of one size pass a Kolmogorov-Smirnov test."""
+    from scipy.stats import ks_2samp
+
     distance = ks_2samp(one.flatten(), other.flatten(), method="asymp").statistic
     # P(D >= d) is about 2 exp(-n d^2). SciPy's p-value can be 0 for a few biases.
     return 2 * math.exp(-one.numel() * distance**2) > 1e-6

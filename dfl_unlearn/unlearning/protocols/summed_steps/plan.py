@@ -24,7 +24,7 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import samples_per_round
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.unlearning.chosen_options import UNCAPPED_STEPS
+from dfl_unlearn.unlearning.chosen_options import THREE_PASSES, UNCAPPED_STEPS
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     MATRICES,
     step_bytes,
@@ -36,6 +36,7 @@ EARLIER_STEPS = (
     "initial_sizes",
     "long_steps",
     "short_for_many_classes",
+    THREE_PASSES,
     UNCAPPED_STEPS,
     "undivided_batch",
 )
@@ -73,8 +74,19 @@ class StepPlan:
             plan = _aimed_plan(run, root, earlier, math.inf)
             return replace(plan, limit="not capped, since embeddings need many passes")
         plan = _aimed_plan(run, root, earlier, _most_passes(run, earlier))
-        is_known = run.config.local.known and not run.imported
-        return _capped(plan, run, root) if is_known else plan
+        return _capped(plan, run, root) if can_repeat_training(run) else plan
+
+
+def can_repeat_training(run: TrainedRun) -> bool:
+    """Return whether this package trained the run, and so knows what that costs."""
+    return run.config.local.known and not run.imported
+
+
+def is_regression(run: TrainedRun) -> bool:
+    """Return whether the targets are neither classes, nor labels, nor texts."""
+    model = run.model
+    has_classes = run.data.num_classes or model.loss_name == "binary-logistic"
+    return not (has_classes or model.reads_texts)
 
 
 def _aimed_plan(
@@ -155,6 +167,9 @@ def _passes_grow(run: TrainedRun, earlier: Sequence[str]) -> bool:
 
 
 def _most_passes(run: TrainedRun, earlier: Sequence[str]) -> float:
+    # Dropout earns no exemption: even at a rate of 0.4, more passes fit wrong labels.
+    if is_regression(run) and not {THREE_PASSES, UNCAPPED_STEPS} & {*earlier}:
+        return math.inf
     if not _passes_grow(run, earlier):
         return _MOST_PASSES
     return _MOST_PASSES * max(1.0, _steps_of_a_peer(run) / _USUAL[_LONG])

@@ -45,7 +45,6 @@ def train_by_summed_steps(
     algebra, distance = step_work(model), reach(model, earlier)
     crops = None if NO_AUGMENTATION in earlier else peers.rng.child(request.request_id)
     mean = local.mean if "undivided_batch" in earlier else local.mean_in_parts
-    peers.transport.announce(root)
     for step in counted(range(plan.steps), "summed steps", "steps"):
         # 1. One sample from each of B strata of equal weight in the retain objective.
         # Golden-ratio shifts cover a stratum evenly, so samples repeat equally often.
