@@ -23,6 +23,7 @@ The constants were chosen on digits, MNIST and Fashion-MNIST; see ``docs/newton.
 
 import math
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -46,6 +47,32 @@ _LEAST_DAMPING = 5e-3  # below this, one rare sample can derail a fitted model
 _WAY_BACK = 0.5
 _PULL = 0.3  # gamma over mu
 _TOLERATED = 0.15  # tolerated loss increase, as a fraction of training's decrease
+
+
+class Passes(Protocol):
+    """Computes the mean loss of a batch, with l2 and in evaluation mode."""
+
+    def loss(self, batch: Objective, theta: Tensor) -> float:
+        """Return the loss at ``theta``, shape ``(P,)``."""
+
+    def loss_and_gradient(
+        self, batch: Objective, theta: Tensor
+    ) -> tuple[float, Tensor]:
+        """Return the loss and its gradient."""
+
+
+class _AutogradPasses:
+    def loss(self, batch: Objective, theta: Tensor) -> float:
+        with torch.no_grad():
+            return float(batch.model.loss(theta, batch))
+
+    def loss_and_gradient(
+        self, batch: Objective, theta: Tensor
+    ) -> tuple[float, Tensor]:
+        leaf = theta.detach().requires_grad_()
+        loss = batch.model.loss(leaf, batch)
+        (gradient,) = torch.autograd.grad(loss, leaf)
+        return loss.item(), gradient
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -74,6 +101,7 @@ def natural_gradient_refit(
     generator: np.random.Generator,
     spend: Spend,
     few_steps: bool = False,
+    passes: Passes | None = None,
 ) -> RefitResult:
     """Refit ``theta`` so that it keeps only what the objective's samples support.
 
@@ -85,6 +113,7 @@ def natural_gradient_refit(
         generator: Draws the batches and the random probes of the Fisher information.
         spend: Callback for computation and communication costs.
         few_steps: Whether more samples enlarge the batches instead of adding steps.
+        passes: Computes losses and gradients; None is autograd.
 
     Returns:
         The last point and how well it fits.
@@ -96,7 +125,7 @@ def natural_gradient_refit(
         affordable = min(_PASSES * objective.rows, budget / 2)
         rows = max(rows, int(affordable / _STEPS))
         steps = _STEPS
-    work, home = _MeteredEvaluator(spend), theta.device
+    work, home = _MeteredEvaluator(spend, passes or _AutogradPasses()), theta.device
     theta, origin = objective.placed(theta), objective.placed(origin)
     probe = objective.batch(generator, min(2 * rows, model.rows_at_a_time))
     before, untrained = work.loss(probe, theta), work.loss(probe, origin)
@@ -149,8 +178,9 @@ def _update_damping(damping: float, gained: float, predicted: float) -> float:
 class _MeteredEvaluator:
     """Computes batch losses and gradients (l2 included) and records their cost."""
 
-    def __init__(self, spend: Spend) -> None:
+    def __init__(self, spend: Spend, passes: Passes) -> None:
         self._spend = spend
+        self._passes = passes
         self.spent = 0
 
     def count(self, kind: str, floats: int, gradients: int) -> None:
@@ -159,22 +189,19 @@ class _MeteredEvaluator:
 
     def loss(self, batch: Objective, theta: Tensor) -> float:
         self.count("loss", 1, math.ceil(batch.rows / 2))  # half a gradient at most
-        with torch.no_grad():
-            return float(batch.model.loss(theta, batch))
+        return self._passes.loss(batch, theta)
 
     def gradient(
         self, batch: Objective, theta: Tensor, *, besides: int
     ) -> tuple[float, Tensor, float]:
         """Return the loss, its gradient and the gradient's norm."""
         self.count("gradient", len(theta) + 1, batch.rows + besides)
-        leaf = theta.detach().requires_grad_()
-        loss = batch.model.loss(leaf, batch)
-        (gradient,) = torch.autograd.grad(loss, leaf)
+        loss, gradient = self._passes.loss_and_gradient(batch, theta)
         norm = float(gradient.norm())
         if not (math.isfinite(norm) or gradient.isfinite().all()):
             raise SolverDivergedError(
                 "model: must have finite gradients between its initial and trained "
-                f"weights, got non-finite ones at a loss of {loss.item():g}; scale "
+                f"weights, got non-finite ones at a loss of {loss:g}; scale "
                 "the inputs, or use the protocol 'retrain'"
             )
-        return loss.item(), gradient, norm
+        return loss, gradient, norm

@@ -69,7 +69,7 @@ class RunningFisher:
         self.floats = len(theta)
         for (layer, inputs, _), slope in zip(calls, slopes, strict=True):
             read, written = (
-                _input_rows(layer, inputs),
+                _input_rows(layer, inputs, generator),
                 _output_gradient_rows(layer, slope),
             )
             a, g = self._factors.setdefault(
@@ -110,7 +110,7 @@ class _BlockDiagonalFactor:
     def update(self, rows: Tensor, scale: float, generator: np.random.Generator) -> int:
         """Add ``scale`` times the mean outer product; return multiplications."""
         if len(rows) > _MOST_POSITIONS:
-            rows = rows[generator.choice(len(rows), _MOST_POSITIONS, replace=False)]
+            rows = rows[_positions(len(rows), generator)]
         parts = rows.double().tensor_split(ceil(rows.shape[1] / _WIDEST_BLOCK), dim=1)
         for k, part in enumerate(parts):
             moment = part.T @ part * (scale / len(rows))
@@ -128,6 +128,13 @@ class _BlockDiagonalFactor:
             return rows @ (self._bases[0].T if back else self._bases[0])
         pairs = zip(rows.tensor_split(len(self._bases), 1), self._bases, strict=True)
         return torch.cat([part @ (u.T if back else u) for part, u in pairs], dim=1)
+
+
+def _positions(count: int, generator: np.random.Generator) -> Tensor:
+    """Return the indices of the rows that enter a factor."""
+    if count <= _MOST_POSITIONS:
+        return torch.arange(count)
+    return torch.from_numpy(generator.choice(count, _MOST_POSITIONS, replace=False))
 
 
 def _moving_average(old: Tensor | None, new: Tensor) -> Tensor:
@@ -191,17 +198,35 @@ def _record_first_input_and_output(layers: list[MatrixLayer]) -> Iterator[list[_
         yield calls
 
 
-def _input_rows(layer: MatrixLayer, inputs: Tensor) -> Tensor:
-    """Return a layer's inputs, one row per sample and position."""
-    module = layer.module
-    if isinstance(module, nn.Conv2d):
-        kernel, dilation, padding = module.kernel_size, module.dilation, module.padding
-        if isinstance(padding, str):
-            halves = (k * d // 2 for k, d in zip(kernel, dilation, strict=True))
-            padding = tuple(halves) if padding == "same" else (0, 0)
-        inputs = functional.unfold(inputs, kernel, dilation, padding, module.stride).mT
+def _input_rows(
+    layer: MatrixLayer, inputs: Tensor, generator: np.random.Generator
+) -> Tensor:
+    """Return a layer's inputs, one row per sample and position; of patches, a draw."""
+    if isinstance(layer.module, nn.Conv2d):
+        inputs = _drawn_patches(layer.module, inputs, generator)
     read = inputs.reshape(-1, inputs.shape[-1])
     return read if layer.bias is None else functional.pad(read, (0, 1), value=1.0)
+
+
+def _drawn_patches(
+    module: nn.Conv2d, images: Tensor, generator: np.random.Generator
+) -> Tensor:
+    """Return some flat patches that a convolution reads; the others are not copied."""
+    kernel, dilation, padding = module.kernel_size, module.dilation, module.padding
+    if isinstance(padding, str):
+        halves = (k * d // 2 for k, d in zip(kernel, dilation, strict=True))
+        padding = tuple(halves) if padding == "same" else (0, 0)
+    images = images.reshape(-1, *images.shape[-3:])
+    patches = functional.pad(images, (padding[1], padding[1], padding[0], padding[0]))
+    for axis in (0, 1):
+        span = dilation[axis] * (kernel[axis] - 1) + 1
+        patches = patches.unfold(2 + axis, span, module.stride[axis])
+    # A view by sample, row, column, channel and the two axes of the kernel.
+    patches = patches[..., :: dilation[0], :: dilation[1]].movedim(1, 3)
+    places = patches.shape[:3]
+    drawn = _positions(places.numel(), generator).numpy()
+    index = map(torch.from_numpy, np.unravel_index(drawn, places))
+    return patches[tuple(index)].flatten(1)
 
 
 def _output_gradient_rows(layer: MatrixLayer, slopes: Tensor) -> Tensor:

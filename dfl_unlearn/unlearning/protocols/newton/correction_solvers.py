@@ -38,9 +38,11 @@ from dfl_unlearn.unlearning.algorithm_release import (
     active_release,
     uses_algorithms_of_0_3,
 )
+from dfl_unlearn.unlearning.batch_gradients import computes_in_c
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
-from dfl_unlearn.unlearning.chosen_options import ALL_PASSES
+from dfl_unlearn.unlearning.chosen_options import ALL_PASSES, AUTOGRAD_REFIT
 from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.protocols.newton.compiled_passes import CompiledPasses
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
@@ -113,7 +115,7 @@ def correct_mean_model(
         return solve(protocol, objective, start, target, costs)
     if quick:
         generator = peers.rng.numpy("method", request=f"{name}/refit")
-        return _refit_neural_network(run, objective, start, generator, costs)
+        return _refit_neural_network(protocol, objective, start, generator, costs)
     steps = _NewtonStepper(protocol, costs, objective)
     if target is not None:
         path = descend(
@@ -246,13 +248,14 @@ def _quasi_newton_to_target(
 
 
 def _refit_neural_network(
-    run: TrainedRun,
+    protocol: NewtonFields,
     objective: Objective,
     start: Tensor,
     generator: np.random.Generator,
     costs: SolverCosts,
 ) -> MeanCorrection:
     """Refit a non-strongly-convex model with a fraction of retraining's work."""
+    run = costs.peers.run
     config = run.config
     retraining = config.rounds * samples_per_round(costs.peers.retain, config)
     if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
@@ -261,6 +264,7 @@ def _refit_neural_network(
     # request without training samples.
     request = costs.peers.request
     is_reference = run.data.node_owner is not None and request.is_held_out
+    is_compiled = AUTOGRAD_REFIT not in protocol.earlier_steps and computes_in_c(run)
     refit = natural_gradient_refit(
         objective,
         start.to(config.torch_dtype),
@@ -268,6 +272,7 @@ def _refit_neural_network(
         budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
         generator=generator,
         few_steps=request.about_graph or is_reference,
+        passes=CompiledPasses(run) if is_compiled else None,
         spend=partial(costs.all_reduce, number_bytes=run.state.params.element_size()),
     )
     note = "" if refit.fits else _POOR_FIT.format(*refit.losses)

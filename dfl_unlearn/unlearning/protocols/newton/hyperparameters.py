@@ -9,7 +9,11 @@ from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
-from dfl_unlearn.unlearning.chosen_options import ALL_PASSES, check_earlier_steps
+from dfl_unlearn.unlearning.chosen_options import (
+    ALL_PASSES,
+    AUTOGRAD_REFIT,
+    check_earlier_steps,
+)
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.hyperparameter_checks import (
     check_choices,
@@ -175,7 +179,8 @@ class NewtonFields(UnlearningProtocol):
         wrong = InvalidHyperparameterError
         check_epsilon_and_delta(self.epsilon, self.delta)
         check_choices(self, NewtonFields)
-        check_earlier_steps(self.earlier_steps, (*EARLIER_STEPS, ALL_PASSES))
+        possible = (*EARLIER_STEPS, ALL_PASSES, AUTOGRAD_REFIT)
+        check_earlier_steps(self.earlier_steps, possible)
         if self.subsampled_newton is not None:
             validate.of_type(bool, subsampled_newton=self.subsampled_newton)
         validate.number(damping=self.damping, at_least=0, error=wrong)

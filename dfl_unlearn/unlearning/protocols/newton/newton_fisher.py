@@ -54,6 +54,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
     ALL_PASSES,
+    AUTOGRAD_REFIT,
     chosen_earlier_steps,
     resolved,
 )
@@ -214,6 +215,9 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
         """Return the solver for a run, and the steps of an earlier release."""
         possible = EARLIER_STEPS + ((ALL_PASSES,) if self.assume_stationary else ())
+        if run.info.get("arithmetic", {}).get("kernel") == "compiled":
+            is_refitted = not (run.model.convex and run.model.l2 > 0)
+            possible += (AUTOGRAD_REFIT,) if is_refitted else ()
         earlier = chosen_earlier_steps(self.earlier_steps, possible, run)
         if not run.keyed:  # the only solver of the first release
             return {"solver": "newton"} | earlier
