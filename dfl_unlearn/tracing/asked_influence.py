@@ -5,7 +5,7 @@ reads a clock, so it is the same on every machine.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import numpy as np
 import torch
@@ -30,9 +30,9 @@ from dfl_unlearn.tracing.exact_influence import (
     best_influence,
     estimated_influence,
     mixing_power_traces,
-    track_influence,
 )
 from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.recent_traces import remembered_influence
 from dfl_unlearn.tracing.replay_with_peer_joins import replayable_rounds
 from dfl_unlearn.tracing.save_traces import load_influence
 from dfl_unlearn.tracing.state_reconstruction import next_recorded_round
@@ -83,11 +83,13 @@ def measured_or_estimated(
     rounds: Horizon,
     modes: Iterable[InfluenceMode],
     reason: str = _NO_RECORD,
+    *,
+    measure: Callable[..., InfluenceTrace] = remembered_influence,
 ) -> InfluenceTrace:
     """Trace in the first mode that works, or estimate; ``reason`` explains no modes."""
     for mode in dict.fromkeys(modes):
         try:
-            return track_influence(run, source, mode, rounds=rounds)
+            return measure(run, source, mode, rounds=rounds)
         except (
             MissingRecordError,
             NumericalError,

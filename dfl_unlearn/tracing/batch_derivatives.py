@@ -48,8 +48,10 @@ class BatchDerivatives:
 class BatchLoss:
     """The data term of a model's loss on the samples of one store."""
 
-    def __init__(self, model: FlatModel, store: TensorBatch) -> None:
-        """Prepare the derivatives."""
+    def __init__(
+        self, model: FlatModel, store: TensorBatch, dtype: torch.dtype = torch.float64
+    ) -> None:
+        """Prepare the derivatives; ``dtype`` applies only to ``perceptron``."""
         self._class_weights: Tensor | None = None  # of each sample in the store
         if model.coupling and not model.statistics and model._loss is not None:
             self._class_weights = model._loss.divisor_terms(store.labels)
@@ -80,7 +82,7 @@ class BatchLoss:
         linear = structure is not None and len(structure.layers) == 1
         self._layer = structure.layers[0] if structure and linear else None
         stack = model.perceptron
-        self.perceptron = PerceptronTangents(stack, store) if stack else None
+        self.perceptron = PerceptronTangents(stack, store, dtype) if stack else None
 
     def at(
         self,

@@ -85,6 +85,7 @@ from dfl_unlearn.tracing.derivative_by_trainer import (
     nondifferentiable_reason,
     round_derivative_of,
 )
+from dfl_unlearn.tracing.float32_tangents import Float32Round, suits_float32
 from dfl_unlearn.tracing.influence_trace import (
     Horizon,
     InfluenceMode,
@@ -119,6 +120,7 @@ def track_influence(
     every: int = 1,
     vectors: bool = False,
     rounds: Horizon = None,
+    allow_float32: bool = False,
 ) -> InfluenceTrace:
     """Trace how the influence of some data spread during training.
 
@@ -135,6 +137,8 @@ def track_influence(
             round is always included.
         vectors: Whether these two modes store the vectors as well as their norms.
         rounds: Where the trace ends, as for ``influence``.
+        allow_float32: Whether ``exact`` may compute the norms of a float32 run in that
+            precision, where this is known to keep about five digits.
 
     Returns:
         The trace; exactly 0 where no message can have carried the data.
@@ -172,6 +176,12 @@ def track_influence(
     kept = -(-replay.rounds // every) if vectors else 0
     influence_trace_memory(run, kept=kept).check()
     with limited_threads(run.config.threads):
+        may_narrow = allow_float32 and mode == "exact" and not vectors
+        if may_narrow and suits_float32(replay, chosen):
+            narrow = Float32Round(replay, chosen)
+            trace = _exact_trace(replay, chosen, every, vectors, rounds, narrow)
+            if np.isfinite(trace.norms).all():
+                return trace
         follow = _exact_trace if mode == "exact" else leave_out_distance_trace
         return follow(replay, chosen, every, vectors, rounds)
 
@@ -289,8 +299,9 @@ def _exact_trace(
     every: int,
     vectors: bool,
     rounds: Horizon = None,
+    narrow: Float32Round | None = None,
 ) -> InfluenceTrace:
-    recursion = build_round_derivative(replay, chosen)
+    recursion = narrow or build_round_derivative(replay, chosen)
 
     def changes(states: Iterator[PeerState]) -> Iterator[tuple[PeerState, Tensor]]:
         change = recursion.start(replay.initial)

@@ -11,9 +11,9 @@ from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
 from dfl_unlearn.tracing.asked_influence import asked_influence
 from dfl_unlearn.tracing.exact_influence import (
     check_horizon,
-    track_influence,
 )
 from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.recent_traces import remembered_influence
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,6 +42,11 @@ def influence(
     a few times as long as training. Other models need autograd for it, which is slower,
     so they get ``leave_out`` unless the run is very small. Plots trace only up to the
     last round that they show.
+
+    A run remembers its last eight measured traces, for further calls and figures, until
+    an erasure. Each call returns a copy. For plain ``d-sgd`` in float32, ``exact`` is
+    computed in that precision, and has about five correct digits; ``track_influence``
+    and the metrics of a study use float64.
 
     After a request, a peer that has left the network raises ``UnknownPeerError``. A
     peer that had no data unlearned gets the ``mixing_power`` estimate for the present
@@ -87,7 +92,7 @@ def influence(
     if mode is None or has_left:
         trace = asked_influence(run, source, rounds)
     else:
-        trace = track_influence(run, source, mode, rounds=rounds)
+        trace = remembered_influence(run, source, mode, rounds=rounds)
     if run.carried_out and trace.mode == "mixing_power":
         _LOG.warning(
             "this estimate is for training on the present graph, without the steps of "

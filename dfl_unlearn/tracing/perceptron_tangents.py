@@ -1,4 +1,4 @@
-r"""Gradients of linear models and MLPs and their tangents, in closed form; float64.
+r"""Gradients of linear models and MLPs and their tangents, in closed form.
 
 A layer :math:`a^+ = \sigma(W a)` has its bias as the last column of W, and 1 as the
 last entry of a. With :math:`\delta` the loss's derivative by :math:`W a`, and dots for
@@ -41,8 +41,11 @@ Peers = NDArray[np.int64] | slice
 class PerceptronTangents:
     """Differentiates the batch losses of a stack of linear layers, pair by pair."""
 
-    def __init__(self, stack: LinearStack, store: TensorBatch) -> None:
+    def __init__(
+        self, stack: LinearStack, store: TensorBatch, dtype: torch.dtype = torch.float64
+    ) -> None:
         """Prepare the derivatives on the samples of a store."""
+        self.dtype = torch.empty(0, dtype=dtype).numpy().dtype
         self._layers, self._loss = stack.layers, stack.loss
         self._inputs, self._labels = store.inputs.numpy(), store.labels.numpy()
         self._memory: dict[tuple[str, int], Floats] = {}
@@ -103,8 +106,9 @@ class PerceptronTangents:
         error, change = _loss_derivatives(
             self._loss, outputs[-1], self._labels[batch.index]
         )
-        weights, chosen = weights[:, None], chosen[:, None]
+        weights, chosen = (x[:, None].astype(self.dtype) for x in (weights, chosen))
         delta = np.concatenate([error * weights, change * weights + error * chosen], 1)
+        delta = delta.astype(self.dtype, copy=False)  # labels may have widened it
         gradients: list[Floats] = []
         for depth in reversed(range(len(pairs))):
             layer = self._layers[depth]
@@ -159,7 +163,7 @@ class PerceptronTangents:
         """Return reused memory; fresh arrays of this size cost page faults."""
         size = math.prod(shape)
         if size > len(self._memory.get((name, depth), ())):
-            self._memory[name, depth] = np.empty(size)
+            self._memory[name, depth] = np.empty(size, self.dtype)
         return self._memory[name, depth][:size].reshape(shape)
 
 

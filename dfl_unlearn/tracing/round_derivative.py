@@ -17,8 +17,9 @@ differentiated line by line. ``backward`` is the transposed map: it turns the gr
 of a scalar with respect to the state after a round into that for the state before, and
 accumulates the contribution of every peer's samples.
 
-Everything is float64. States at round boundaries are the run's own, cast to float64;
-the iterates between local steps are recomputed from them.
+Everything is float64, except in ``float32_tangents``. States at round boundaries are
+the run's own, cast to float64; the iterates between local steps are recomputed from
+them.
 """
 
 from abc import ABC, abstractmethod
@@ -101,20 +102,26 @@ class RoundDerivative(ABC):
 class LocalDerivative:
     """Derivative of the local steps of a round, without mixing."""
 
-    def __init__(self, replay: Replay, chosen: TracedSamples | None) -> None:
+    def __init__(
+        self,
+        replay: Replay,
+        chosen: TracedSamples | None,
+        dtype: torch.dtype = torch.float64,
+    ) -> None:
         """Prepare the steps.
 
         ``chosen`` selects the traced samples; None (backward only) traces all peers.
+        Only the tangents of a perceptron can have another ``dtype`` than float64.
         """
         self._replay = replay
         self._chosen = chosen
-        self._loss = BatchLoss(replay.run.model, replay.run.data.store)
+        self._loss = BatchLoss(replay.run.model, replay.run.data.store, dtype)
         self._momentum = replay.config.local.momentum
-        self._stepped = torch.empty(0, dtype=torch.float64)  # reuse avoids page faults
+        self._stepped = torch.empty(0, dtype=dtype)  # reuse avoids page faults
 
     def start(self, state: PeerState) -> Change:
         """Return the tangent of the initial state, which is zero."""
-        zeros = torch.zeros(state.params.shape, dtype=torch.float64)
+        zeros = self._stepped.new_zeros(state.params.shape)
         slots = {"momentum": zeros.clone()} if self._momentum else {}
         return Change(params=zeros, slots=slots)
 
@@ -123,9 +130,17 @@ class LocalDerivative:
 
         The next call may overwrite the result's ``params``.
         """
-        assert self._chosen is not None
         local = self._stepped.resize_as_(change.params).copy_(change.params)
         velocity = {k: v.clone() for k, v in change.slots.items()}
+        self.forward_(t, before, Change(params=local, slots=velocity))
+        if (gains := self._replay.gains) is not None:
+            local = change.params.lerp(local, gains)
+        return Change(params=local, slots=velocity)
+
+    def forward_(self, t: int, before: PeerState, change: Change) -> None:
+        """Do that in place, without the replay's ``gains``."""
+        assert self._chosen is not None
+        local, velocity = change.params, change.slots
         active = change.reached
         active[list(self._chosen.owners)] = True
         active &= self._replay.works(t)
@@ -137,11 +152,8 @@ class LocalDerivative:
                 self._step_by_autograd_(steps, before, local, velocity.get("momentum"))
             else:
                 self._step_pairs_(steps, before, local, velocity.get("momentum"))
-        if (gains := self._replay.gains) is not None:
-            local = change.params.lerp(local, gains)
         if velocity:
             self._replay.zero_lost_momentum(t, velocity["momentum"])
-        return Change(params=local, slots=velocity)
 
     def _step_by_autograd_(
         self,
@@ -187,8 +199,8 @@ class LocalDerivative:
                 "speed", before.slots.get("momentum", rest), velocity, at
             )
         for step in steps:
-            k, rate = len(step.peers), step.rates[:, None, None]
-            decay = np.where(rate > 0, step.decay[:, None, None], 0.0)
+            k, rate = len(step.peers), step.rates[:, None, None].astype(model.dtype)
+            decay = np.where(rate > 0, step.decay[:, None, None], 0).astype(model.dtype)
             gradients = model.gradients(
                 [pair[:k] for pair in pairs],
                 step.batch,
@@ -201,7 +213,7 @@ class LocalDerivative:
                 x = pairs[depth][part]
                 if speeds is not None:
                     v = speeds[depth][part]
-                    v *= np.where(rate > 0, self._momentum, 1.0)
+                    v *= np.where(rate > 0, self._momentum, 1.0).astype(model.dtype)
                     v += gradient
                     if decay.any():
                         v += np.multiply(decay, x, out=gradient)

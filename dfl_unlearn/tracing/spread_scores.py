@@ -62,13 +62,21 @@ def spread_scores(
     elif is_measurable(run, source):
         mode = preferred or measuring_mode(run)
         modes = [] if nondifferentiable_reason(run) else [mode]
-        trace = measured_or_estimated(run, source, rounds, [*modes, "leave_out"])
+        # A study's values are stored and compared, so they stay in float64.
+        trace = measured_or_estimated(
+            run, source, rounds, [*modes, "leave_out"], measure=track_influence
+        )
     else:
         trace = training_influence(run, source)
     _recent[key] = _scores_of(trace)
     if len(_recent) > _KEPT:
         _recent.popitem(last=False)
     return _recent[key]
+
+
+def drop_recent_scores() -> None:
+    """Forget the scores that further cases of a study could have reused."""
+    _recent.clear()
 
 
 def _scores_of(trace: InfluenceTrace) -> SpreadScores:

@@ -101,6 +101,18 @@ def _concatenate_chunks(chunks: list[_Chunk]) -> _Chunk:
     ]
 
 
+def _row_norms(rows: Tensor) -> NDArray[np.float64]:
+    """Return the L2 norm of each row, in float64."""
+    if rows.dtype == torch.float64:
+        exact: NDArray[np.float64] = torch.linalg.vector_norm(rows, dim=1).numpy()
+        return exact
+    with np.errstate(over="ignore", invalid="ignore"):
+        norms: NDArray[np.float64] = np.sqrt([float(row @ row) for row in rows.numpy()])
+    for peer in np.flatnonzero(~((norms > 1e-12) & (norms < 1e12))):
+        norms[peer] = rows[peer].double().norm()  # the squares left float32's range
+    return norms
+
+
 class Replay:
     """Re-execution of a run's rounds from its initial state."""
 
@@ -179,7 +191,7 @@ class Replay:
         """Build the trace of a perturbation over the first rounds of the replay.
 
         Given the replay's states, ``follow`` yields each with its perturbation,
-        ``(N, P)`` float64.
+        ``(N, P)``; float64 if it is to be kept.
         """
         topology = self.run.topology
         hops = np.min([topology.hops(owner) for owner in chosen.owners], axis=0)
@@ -193,7 +205,7 @@ class Replay:
             if state.round % every and state.round != last:
                 continue
             kept.append(state.round)
-            norms.append(torch.linalg.vector_norm(change, dim=1).numpy())
+            norms.append(_row_norms(change))
             if vectors:
                 rows.append(change.numpy())
             if rounds == "arrival" and norms[-1].any():

@@ -108,7 +108,7 @@ def test_a_better_connected_network_is_crossed_earlier():
 def test_the_trace_is_made_once_for_all_protocols(run, monkeypatch):
     calls = []
 
-    def counted(run, source, *rest):
+    def counted(run, source, *rest, **options):
         calls.append(source)
         return best_influence(run, source)
 

@@ -104,6 +104,7 @@ def test_an_estimate_names_the_argument_that_measures(run, monkeypatch, caplog):
 
 @pytest.mark.long
 def test_a_plot_measures_its_rounds_and_a_report_none(run, replayed, tmp_path):
+    run = replace(run)  # without the traces of other tests
     view = dfl.ResultsView.of(run)
     assert (view.influence().mode, replayed) == ("mixing_power", [])
     dfl.animate(view, tmp_path / "spread.gif", rounds=[1, 4])

@@ -61,6 +61,8 @@ from dfl_unlearn.simulation.folder.retained_data import (
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_run
 from dfl_unlearn.simulation.folder.stale_runs import committed_count
+from dfl_unlearn.tracing.recent_traces import drop_remembered_traces
+from dfl_unlearn.tracing.spread_scores import drop_recent_scores
 from dfl_unlearn.unlearning.storage.erased_names import ErasedNames
 from dfl_unlearn.unlearning.storage.erasure_receipt import (
     foreign_file_line,
@@ -152,6 +154,9 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
             )
         manifest = read_manifest(folder)
         plan = _plan(folder, manifest, run)
+        if not dry_run:
+            drop_remembered_traces()
+            drop_recent_scores()
         if plan.rewritten and not dry_run:
             again = _was_erased(manifest, run)
             after = None if again else _rewrite_files(folder, manifest, run)

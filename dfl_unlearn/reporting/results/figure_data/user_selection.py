@@ -12,8 +12,8 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.asked_influence import asked_influence
-from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.recent_traces import remembered_influence
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -37,7 +37,7 @@ class FocusedView(ResultsView):
     def _trace(self, source: int) -> InfluenceTrace:
         if self.mode is None:
             return super()._trace(source)
-        return track_influence(self.run, source, self.mode)
+        return remembered_influence(self.run, source, self.mode)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -49,7 +49,7 @@ class MeasuringView(FocusedView):
     def _trace(self, source: int) -> InfluenceTrace:
         if self.mode is None:
             return asked_influence(self.run, source, self.rounds)
-        return track_influence(self.run, source, self.mode, rounds=self.rounds)
+        return remembered_influence(self.run, source, self.mode, rounds=self.rounds)
 
 
 def measuring_view(view: ResultsView, rounds: Horizon) -> ResultsView:
