@@ -15,7 +15,6 @@ from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.stats import hmean, ks_2samp
 from torch import Tensor
 
 from dfl_unlearn._core import validate
@@ -221,6 +220,8 @@ def forget_quality(after: Array, retrained: Array) -> float:
     report it together with the utility. The ratios are those of the unlearned and of
     the retrained model on the forget set.
     """
+    from scipy.stats import ks_2samp
+
     return float(ks_2samp(after, retrained).pvalue)
 
 
@@ -234,6 +235,8 @@ def utility(parts: Mapping[str, TextScores]) -> float:
     for found in parts.values():
         truth = truth_score(found.truth_ratio, forgotten=False)
         values += [float(found.probability.mean()), float(found.rouge.mean()), truth]
+    from scipy.stats import hmean
+
     return float(hmean(values)) if min(values) > 0 else 0.0
 
 

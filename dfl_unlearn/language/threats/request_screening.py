@@ -11,8 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from scipy.stats import hypergeom
-
 from dfl_unlearn._core import validate
 from dfl_unlearn.language.text_records import Document, Text
 
@@ -64,6 +62,8 @@ def suspicious_words(
         return ()
     here = Counter(word for text in gone for word in _unexplained_words(text))
     there = Counter(word for text in kept for word in _unexplained_words(text))
+    from scipy.stats import hypergeom
+
     found = []
     for word, count in here.items():
         # Probability that at least this many texts with the word are in the forget set.
