@@ -341,7 +341,7 @@ class SimulationConfig:
             chooses by the model and the planned work, never by timing, and the run
             keeps the choice in ``info["arithmetic"]``. ``compiled`` is the fastest for
             most linear models, MLPs and CNNs, and needs a C compiler. ``auto`` takes it
-            for large rounds and for long runs: from 16,384 local steps over all peers
+            for large rounds and for long runs: from 4,096 local steps over all peers
             and rounds for linear models and MLPs with ReLU, and 2,000 for others.
             ``loop`` calls the module in every step, so use it for one that reads
             changing global variables. ``dfl_unlearn/engine/kernels/selection.py`` has

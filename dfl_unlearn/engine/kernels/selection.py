@@ -26,7 +26,7 @@ On a CPU, ``auto`` takes the first kernel that applies:
 
 A round is *large* if its forward passes total 3 million multiplications, or if its
 peers take 64 steps in all. A run is *long* if its peers take 2,000 steps in all rounds.
-Where ``stacked`` is the default, these limits are 256 and 16,384 steps. Models above
+Where ``stacked`` is the default, these limits are 256 and 4,096 steps. Models above
 524,288 parameters count as neither, because BLAS is faster for them.
 
 ``compiled`` is chosen only with AVX2; on arm64 it can be requested, but its speed there
@@ -85,7 +85,7 @@ _log = logging.getLogger(__name__)
 _PRODUCTS = 3_000_000  # forward multiplications, over all peers
 _STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
 _STEPS_OF_A_RUN = 2000  # as torch calls, they take about a second
-_STACKED_STEPS_OF_A_RUN = 2**14  # in NumPy, they take about a second
+_STACKED_STEPS_OF_A_RUN = 2**12  # in NumPy, they take twice as long as in C
 _LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
 _VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
 _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
