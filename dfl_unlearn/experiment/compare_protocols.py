@@ -132,17 +132,13 @@ class ProtocolComparison(ExportableTable, ResultsView):
     def _comparison_table(self) -> ComparisonTable:
         return comparison_tables(self.displayed)[0]
 
-    @cached_property
+    @property
     def further_metrics(self) -> tuple[str, ...]:
         """The losses and, with a reference, the gap and the attack that suits."""
         if not self._has_reference:
             return _LOSSES
-        attacks = [attack_for(self.outcomes[0])]
-        tables = self.measured((*attacks,))
-        if not all(table.filter(metric=attacks[0]) for table in tables):
-            attacks = [LOSS_ATTACK, REFERENCE_ATTACK]
         gap = () if self._is_gap_left_out else ("gap",)
-        return *_LOSSES, CHANCE, *gap, *attacks
+        return *_LOSSES, CHANCE, *gap, attack_for(self.outcomes[0])
 
     @property
     def _has_reference(self) -> bool:

@@ -484,7 +484,8 @@ class PrivacyLedger:
 
     def with_guarantees(self, guarantees: Guarantees) -> "PrivacyLedger":
         """Return the same entries and file, as a run after other events sees them."""
-        if guarantees == self.guarantees:
+        known = self.guarantees
+        if guarantees == known or (known is not None and guarantees() == known()):
             return self
         shared = shallow_copy(self)
         shared.guarantees = guarantees

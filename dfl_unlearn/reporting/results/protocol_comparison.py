@@ -25,6 +25,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     table_columns,
     text_table,
 )
+from dfl_unlearn.reporting.results.default_attack import LOSS_ATTACK, REFERENCE_ATTACK
 from dfl_unlearn.reporting.results.measured_trials import measured_trials
 from dfl_unlearn.reporting.results.merged_trials import (
     merge_trials,
@@ -183,6 +184,11 @@ def comparison_tables(
         columns = {name: as_verbatim(column) for name, column in columns.items()}
     also = (*also, *control_metrics(view.shown_metrics))
     tables = view.measured((*columns, *filter(metrics.is_built_in, also)))
+    attacks = (LOSS_ATTACK, REFERENCE_ATTACK)
+    suited = [name for name in attacks if name in view.further_metrics]
+    if not all(table.filter(metric=name) for name in suited for table in tables):
+        also = (*also, *attacks)  # the other attack may apply to these data
+        tables = view.measured((*columns, *filter(metrics.is_built_in, also)))
     requests: dict[ForgetRequest, list[Trial]] = {}
     trials = measured_trials(view, tables, {*columns, *also})
     for trial, label, outcome in zip(trials, view.labels, view.outcomes, strict=True):
