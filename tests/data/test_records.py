@@ -360,7 +360,7 @@ def test_a_bare_integer_is_an_index_and_warns_if_the_label_differs(caplog):
         unlearn(labelled(["cat", "dog"])[1], ForgetRequest.class_(label=1), "retrain")
     caplog.clear()
     unlearn(labelled([0, 1, 2])[1], ForgetRequest.class_(1), "retrain")
-    assert "label" not in caplog.text
+    assert "with the label" not in caplog.text
 
 
 @pytest.mark.parametrize("last", [ForgetRequest.class_(4), ForgetRequest.whole_peer(0)])

@@ -27,6 +27,7 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.evaluation.metrics import metrics, relearn_time
 from dfl_unlearn.evaluation.refutation import TWIN_METRICS
+from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.models.curvature import natural_gradient_refit
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher
 from dfl_unlearn.models.curvature.kfac import KfacFisher
@@ -147,7 +148,7 @@ def own_loss(outputs, labels):
 @pytest.mark.parametrize(
     ("loss", "names"),
     [
-        ("cross-entropy", sorted({*metrics.names()} - {*LIRA, *TRACED, *TWIN_METRICS})),
+        ("cross-entropy", sorted({*metrics.names()} - {*LIRA, *TRACED, *AGAINST_TWIN})),
         (own_loss, ["mia-loss-auc"]),
         pytest.param("cross-entropy", LIRA, marks=pytest.mark.slow),
     ],

@@ -221,7 +221,7 @@ def test_the_printed_table_has_the_four_figures_and_the_certificate():
     assert "94.6±0.0" in row
     assert "certified (1.001, 1e-05)" in row  # rounded up
     (row,) = [x for x in text.splitlines() if x.startswith("original ")]
-    assert " none " in row
+    assert " no certificate " in row
 
 
 def test_rows_stand_in_order_and_fractions_stay_fractions():

@@ -57,7 +57,7 @@ def test_the_loss_attack_is_shown_only_when_named(run):
     result = dfl.compare(run, REQUEST, "retrain")
     assert "| MIA AUC |" not in result.to_markdown()
     assert "| MIA AUC |" in result.to_markdown(metrics=["mia-loss-auc"])
-    assert "mia-reference-auc" not in result.to_frame()
+    assert "mia-reference-auc" in result.to_frame()
     named = dfl.compare(run, REQUEST, "retrain", metrics="mia-loss-auc")
     assert "| MIA AUC | MIA AUC (ref.) |" in named.to_markdown()
 

@@ -220,13 +220,13 @@ def check_table(result, frames, columns):
 def test_every_default_cell_follows_from_the_exported_modules(kind):
     data, request, sets = task(kind)
     local = dfl.LocalSteps(steps=3, learning_rate=0.05 if kind == "regression" else 0.4)
-    frames = []
+    frames, named = [], [RECOVERY] * (RECOVERY in COLUMNS[kind])
     for seed in SEEDS:
         config = dfl.SimulationConfig(
             rounds=25, local=local, dtype="float64", seed=seed
         )
         run = dfl.simulate("path", data, "mlp", config)
-        result = dfl.compare(run, request, PROTOCOLS)
+        result = dfl.compare(run, request, PROTOCOLS, metrics=named)
         outcomes = result.outcomes
         before, *afters = (by_peer(x, outcomes[0], sets) for x in (run, *outcomes))
         rows = [dict(before.mean())]
@@ -247,6 +247,7 @@ def test_every_default_cell_follows_from_the_exported_modules(kind):
         "mlp",
         request=request,
         protocols=PROTOCOLS,
+        metrics=named,
         seeds=SEEDS,
         config=config,
     )

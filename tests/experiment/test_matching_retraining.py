@@ -7,6 +7,7 @@ import pytest
 from scipy import stats
 
 import dfl_unlearn as dfl
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
@@ -127,7 +128,7 @@ def test_the_choice_weighs_accuracy_and_cost(
         values={},
         reason="",
         settings=frozenset({()}),
-        claim="none",
+        guarantee=GuaranteeStatement(status="none"),
         objective=0.1,
         accuracy=0.9,
         left=0.03,

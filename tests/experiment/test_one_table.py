@@ -120,13 +120,12 @@ def test_a_comparison_is_a_benchmark_with_one_seed(forget):
     )
     assert markdown_rows(one) == markdown_rows(other)
     assert markdown_rows(one)[0][-7:] == [
-        *("rounds to recover", "parameter-distance"),
+        *("gap to retraining (%)", "parameter-distance"),
         *("gradients", "bytes", "peers", "time", "guarantee"),
     ]
     rows = [[x for x in t.to_latex().splitlines() if " & " in x] for t in (one, other)]
     assert rows[0] == rows[1] != []
-    assert "gap" not in one.to_frame()
-    assert "mia-reference-auc" not in other.to_frame()
+    assert all("gap" in table.to_frame() for table in (one, other))
 
 
 @both

@@ -107,7 +107,8 @@ def test_all_outputs_of_a_comparison_have_the_printed_cells(kind, tmp_path):
         place = titles.index(title.removesuffix(" (%)"))
         for printed, reported in zip(rows, shown, strict=False):
             cell = reported[place].strip().removesuffix(" %")
-            assert ("" if cell == "-" else cell) == printed[k]
+            # A badge's edge takes the place of the comma.
+            assert ("" if cell == "-" else cell) == printed[k].replace(", ε", " ε")
 
 
 @pytest.mark.matrix(cover=(), also=["class-2"])

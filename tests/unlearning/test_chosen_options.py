@@ -41,6 +41,7 @@ READ_THE_RELEASE = {
     "at_peer.graph_protocol_fields",
     "benchmark._points",
     "config_files._expand_converge_setting",
+    "config_files._resolved_keywords",
     "network_defaults._declared",
     "network_defaults._stands_for_its_name",
     "projected_ascent.search_space",

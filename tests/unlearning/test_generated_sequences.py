@@ -24,8 +24,7 @@ from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
-from dfl_unlearn.unlearning.requests import residual_influence
-from dfl_unlearn.unlearning.storage import erasure_receipt
+from dfl_unlearn.unlearning.requests import later_retraining, residual_influence
 
 SLOW = pytest.mark.slow
 RETRAININGS = ("retrain", "short-retrain", "fast-retrain")
@@ -155,7 +154,7 @@ def test_statistics_at_a_peer_that_no_message_reached_are_found(tmp_path, monkey
 
 @pytest.mark.long
 def test_a_receipt_that_ignores_the_default_rate_is_found(tmp_path, monkeypatch):
-    monkeypatch.setattr(erasure_receipt, "kept_by_retraining", lambda run, past: ())
+    monkeypatch.setattr(later_retraining, "kept_by_retraining", lambda run, past: ())
     checker = Checker(Player("table, default rate", tmp_path))
     later = replace(plain("retrain"), kind="samples of one owner")
     checker.check((replace(plain("retrain"), kind="peer"), later))

@@ -176,17 +176,18 @@ def test_two_samples_are_not_judged_and_a_method_keeps_its_name(run):
     assert "salun: Forgetting is not judged without reference=True" in words(result)
     assert "forgotten nothing" not in words(result)
     assert "not judged without reference=True" in local
-    assert "protocol salun certificate" in local
+    assert "protocol salun (chosen: gossip_rounds=" in local
     assert "at-peer.salun.mean_delta" in result.to_frame().index
     assert "not judged" not in certified
     seconds = result["newton-fisher"].cost.simulated_seconds
     assert f"{seconds:.2f} s of simulated time" in certified
 
 
-def test_rounds_to_recover_are_exported_but_printed_only_if_named(run):
+def test_rounds_to_recover_are_shown_only_if_named(run):
     result = dfl.compare(run, FEW, ["fine-tune"])
     assert "rounds to recover" not in words(result)
-    assert "rounds to recover" in result.to_markdown()
+    assert "rounds to recover" not in result.to_markdown()
+    assert "rounds to recover" in result.to_markdown(metrics=["rounds-to-recover"])
     assert "rounds to recover" in words(
         replace(result, shown_metrics=("rounds-to-recover",))
     )
