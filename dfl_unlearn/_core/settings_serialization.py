@@ -43,6 +43,7 @@ CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
     },
     3: {"datasets table": {"legacy_cells": True}, "partitions lists": {"legacy": True}},
     7: {f"datasets {x}": {"header": "widest"} for x in ("table", "builtin-table")},
+    8: {"FastRetrain": {"tolerance": 0.001}},
 }
 """The settings that restore earlier behaviour, under the last release that had it."""
 PRESENT_DEFAULTS = max(CHANGED_DEFAULTS) + 1

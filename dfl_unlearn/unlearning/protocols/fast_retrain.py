@@ -95,10 +95,11 @@ _CONVEX_STEPS = (*_SOLVER_STEPS, REQUESTER_ROOT, TIGHT_TOLERANCE)
 _ALL_STEPS = (*TOKEN_STEPS, *_CONVEX_STEPS, *EARLIER_STEPS, NO_AUGMENTATION)
 _SOLVERS = ("summed", "token", "gossip", "convex")
 _TOLERANCE = 0.1  # gossip training itself ends several times as far from the minimizer
+_TIGHT_TOLERANCE = 0.001
 _LEAST_SCALE = 100  # of the first gradient over l2; below it, the tolerance shrinks
 _SAVING = (
     "that saves nothing over retrain; solver='summed' needs far fewer gradients and "
-    "bytes, and its error may be larger or smaller"
+    "bytes, but may take more simulated time, and its error may be larger or smaller"
 )
 _Fit = tuple[str, tuple[Assumption, ...]]
 """The solver in words, and its assumptions besides the training data."""
@@ -157,10 +158,9 @@ class FastRetrain(SupportAttributes):
 
     Attributes:
         tolerance: The solver stops when the model is provably within this L2 distance
-            of the minimizer, > 0. The default, 0.001, is replaced by 0.1, which is as
-            accurate; ``earlier_steps=("tight_tolerance",)`` keeps it. The solver also
-            reduces the first gradient's norm to a hundredth of ``tolerance`` times
-            itself, so that small targets or a large ``l2`` do not stop it early.
+            of the minimizer, > 0; None chooses 0.1. The solver also reduces the first
+            gradient's norm to a hundredth of ``tolerance`` times itself, so that small
+            targets or a large ``l2`` do not stop it early.
         hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
@@ -182,7 +182,7 @@ class FastRetrain(SupportAttributes):
         'exact'
     """
 
-    tolerance: float = NewtonFisher.residual_cap
+    tolerance: float | None = None
     hops: int | None = None
     solver: Literal["summed", "token", "gossip", "convex"] | None = None
     sampler: Sampler | None = None
@@ -210,7 +210,8 @@ class FastRetrain(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
-        validate.number(tolerance=self.tolerance, above=0, error=wrong)
+        if self.tolerance is not None:
+            validate.number(tolerance=self.tolerance, above=0, error=wrong)
         if self.hops is not None:
             validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
         if self.solver is not None:
@@ -259,8 +260,8 @@ class FastRetrain(SupportAttributes):
             **chosen_earlier_steps(self.earlier_steps, _CONVEX_STEPS, run),
         }
         is_tight = TIGHT_TOLERANCE in options.get("earlier_steps", ())
-        if self.tolerance == FastRetrain.tolerance and not is_tight:
-            options["tolerance"] = _TOLERANCE
+        if self.tolerance is None:
+            options["tolerance"] = _TIGHT_TOLERANCE if is_tight else _TOLERANCE
         return options
 
     def check_training(self, config: SimulationConfig) -> None:
@@ -406,6 +407,7 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Minimize from zero; all peers receive every sum, so no model is sent."""
     run, request = peers.run, peers.request
+    assert protocol.tolerance is not None  # chosen_options has resolved it
     objective = network_objective(run, peers.retain)
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     # The distance to the minimizer is at most the gradient's norm over l2.

@@ -112,10 +112,11 @@ def test_the_default_tolerance_suits_targets_of_any_scale(scale):
 
 def test_a_stated_or_an_earlier_tolerance_is_kept():
     run = trained(CLASSES, "logistic")
-    assert "tolerance" not in dfl.FastRetrain(tolerance=0.01).chosen_options(run)
+    for stated in (0.01, 0.001):
+        assert "tolerance" not in dfl.FastRetrain(tolerance=stated).chosen_options(run)
     with algorithms_of(VERSION_0_7):
         earlier = dfl.unlearn(run, SAMPLES, "fast-retrain")
-    assert "tolerance" not in earlier.chosen
+    assert earlier.chosen["tolerance"] == 0.001
     assert earlier.chosen["earlier_steps"] == ("requester_root", "tight_tolerance")
     present = dfl.unlearn(run, SAMPLES, "fast-retrain")
     assert present.cost.gradient_evaluations < earlier.cost.gradient_evaluations
