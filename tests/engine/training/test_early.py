@@ -31,7 +31,8 @@ def stopped():
 def test_the_run_is_that_of_its_best_round(stopped):
     rounds = stopped.state.round
     assert 2 < rounds < 300
-    config = SimulationConfig(rounds=rounds, **STOPPING)
+    kernel = stopped.info["arithmetic"]["kernel"]  # chosen by the planned rounds
+    config = SimulationConfig(rounds=rounds, kernel=kernel, **STOPPING)
     assert stopped.digest == simulate("ring", DATA, "logistic", config).digest
     longer = SimulationConfig(rounds=rounds + 6, **STOPPING)
     scores = simulate("ring", DATA, "logistic", longer).history.accuracy.mean(axis=1)
