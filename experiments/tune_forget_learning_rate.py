@@ -62,7 +62,7 @@ KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {
     "manif-smc": (RATE, (5e-4, 1e-3, 3e-3, 0.01)),
     "neg-grad-plus": (("beta",), (0.9, 0.97, 0.99)),
     "random-label": (("forget_learning_rate",), (0.01, 0.03, 0.1)),
-    "salun": (RATE, (3e-3, 0.01, 0.03)),
+    "salun": (RATE, (1e-4, 1e-3, 0.01, 0.1)),
     "scrub": (("forget_learning_rate",), (3e-4, 1e-3, 3e-3)),
     "sfron": (("forget_learning_rate",), (0.01, 0.03, 0.1, 0.3, 1.0)),
     "ssd": (("alpha",), (10.0, 30.0, 100.0)),
