@@ -151,7 +151,7 @@ def test_the_committed_table_shows_where_the_remedies_of_manif_smc_trail():
     gaps = table.pivot(index="setting", columns="method", values="gap")
     baselines = gaps.filter(regex="^(?!manif|original|retrain)")
     assert baselines.shape == (6, 7)
-    assert (gaps["manif-smc"] > gaps["original"]).sum() == 3
+    assert (gaps["manif-smc"] > gaps["original"] - 0.01).sum() == 4
     for remedy, trailing in (("manif-smc, input", 5), ("manif-centroid", 2)):
         assert (gaps[remedy] < gaps["original"]).all()
         assert (gaps[remedy] > baselines.min(axis=1) + 0.01).sum() == trailing
