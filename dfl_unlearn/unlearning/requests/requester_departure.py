@@ -136,7 +136,8 @@ def drop_departed_peers(outcome: Outcome) -> Outcome:
         f"The network continues without {who}: {len(after.members)} peers, spectral "
         f"gap {after.spectral_gap:.3g} instead of {before.spectral_gap:.3g}."
     )
-    # Training that was only paused goes on with a state that the remaining peers built.
+    # After a request with a round, training continues. It keeps the trainer's state if
+    # the protocol rebuilt that state without the requester.
     is_paused = outcome.request.round is not None
     state = outcome.state
     if not (is_paused and runs_without_requester(outcome)):
