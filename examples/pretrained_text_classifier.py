@@ -13,13 +13,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from dfl_unlearn import (
-    ForgetRequest,
-    LocalSteps,
-    PeerData,
-    simulate,
-    unlearn,
-)
+from dfl_unlearn import ForgetRequest, LocalSteps, PeerData, simulate, unlearn
 
 NAME = "distilbert/distilbert-base-uncased"
 TOPICS = {

@@ -8,14 +8,7 @@ checkpoint, and the result is bitwise identical to that of an uninterrupted run.
 
 from tempfile import mkdtemp
 
-from dfl_unlearn import (
-    ExecutionConfig,
-    PeerData,
-    load_run,
-    plot,
-    resume,
-    simulate,
-)
+from dfl_unlearn import ExecutionConfig, PeerData, load_run, plot, resume, simulate
 
 
 class PowerCut:

@@ -51,14 +51,7 @@ from benchmark_replicates import (
 )
 from settings import check_names, choose, folder_of, kept_lines, side_by_side
 
-from dfl_unlearn import (
-    ForgetRequest,
-    PeerData,
-    Trigger,
-    backdoored,
-    benchmark,
-    tune,
-)
+from dfl_unlearn import ForgetRequest, PeerData, Trigger, backdoored, benchmark, tune
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.batch import TensorBatch

@@ -2,11 +2,7 @@
 
 import json
 
-from dfl_unlearn.experiment import (
-    read_experiment,
-    resume_experiment,
-    run_experiment,
-)
+from dfl_unlearn.experiment import read_experiment, resume_experiment, run_experiment
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 TABLE = {

@@ -5,11 +5,7 @@ import numbers
 import re
 from typing import Any
 
-from dfl_unlearn.errors import (
-    DflUnlearnError,
-    InvalidArgumentError,
-    InvalidTypeError,
-)
+from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, InvalidTypeError
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 # Reserved device names: a folder with such a name cannot be copied to Windows.

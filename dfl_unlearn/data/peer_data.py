@@ -51,10 +51,7 @@ from dfl_unlearn.data.norm_bounds import (
     squared_norm_bound,
 )
 from dfl_unlearn.data.partition import normalized_options
-from dfl_unlearn.data.peer_splits import (
-    partition_dataset,
-    split_test_set_by_peer,
-)
+from dfl_unlearn.data.peer_splits import partition_dataset, split_test_set_by_peer
 from dfl_unlearn.data.reuse import last_result, tensor_identity
 from dfl_unlearn.data.source_records import SourceRecords, Texts, fingerprinted_id
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing

@@ -15,10 +15,7 @@ from dfl_unlearn.data.float_labels import all_batches
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import REMOVED, PeerData
 from dfl_unlearn.data.source_records import find
-from dfl_unlearn.data.table_preprocessing import (
-    LEAST_ROWS,
-    TablePreprocessing,
-)
+from dfl_unlearn.data.table_preprocessing import LEAST_ROWS, TablePreprocessing
 
 _CENTRED = Assumption(
     name="centring of the features",

@@ -39,10 +39,7 @@ from dfl_unlearn.data.subsampled_test_set import (
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.events.communication_cost import (
-    Traffic,
-    plan_rounds_from,
-)
+from dfl_unlearn.engine.events.communication_cost import Traffic, plan_rounds_from
 from dfl_unlearn.engine.events.scheduler import SentMessage
 from dfl_unlearn.engine.failures.plan_realization import (
     FaultRealization,

@@ -32,9 +32,7 @@ from dfl_unlearn.evaluation.evaluation_view import (
 )
 from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
-from dfl_unlearn.evaluation.peer_sample import (
-    SAMPLED_METRICS,
-)
+from dfl_unlearn.evaluation.peer_sample import SAMPLED_METRICS
 from dfl_unlearn.evaluation.refutation import refutation
 from dfl_unlearn.evaluation.run_description import describe_replicate_settings
 from dfl_unlearn.evaluation.tables.metric_table import (

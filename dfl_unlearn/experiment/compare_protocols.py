@@ -25,11 +25,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
-from dfl_unlearn.reporting.results.comparison_rows import (
-    RECOVERY,
-    Row,
-    detail_columns,
-)
+from dfl_unlearn.reporting.results.comparison_rows import RECOVERY, Row, detail_columns
 from dfl_unlearn.reporting.results.default_attack import (
     CHANCE,
     LOSS_ATTACK,

@@ -33,10 +33,7 @@ from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.defaults import converging, default_training
 from dfl_unlearn.engine.training.setting_keywords import LOCAL_KEYWORDS, given_settings
-from dfl_unlearn.errors import (
-    ConfigError,
-    DflUnlearnError,
-)
+from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment.build_components import build_parts, build_topology
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.in_memory_inputs import (

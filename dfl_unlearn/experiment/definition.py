@@ -5,9 +5,7 @@ from dataclasses import dataclass, field
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.errors import (
-    ConfigError,
-)
+from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.experiment.schema import (
     DataSection,
     EvaluationSection,

@@ -5,9 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.errors import (
-    ConfigError,
-)
+from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.unlearning.single_model.interface import methods
 

@@ -23,10 +23,7 @@ from dfl_unlearn.engine.scoring.sampled_estimate import (
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import TrainingPlan
 from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
-from dfl_unlearn.errors import (
-    InputFileError,
-    RefusedError,
-)
+from dfl_unlearn.errors import InputFileError, RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.training_scores import evaluate_training
 from dfl_unlearn.experiment.build_components import (
@@ -35,10 +32,7 @@ from dfl_unlearn.experiment.build_components import (
     data_with_joining_peers,
     resolved_requests,
 )
-from dfl_unlearn.experiment.config_files import (
-    read_stored,
-    to_config,
-)
+from dfl_unlearn.experiment.config_files import read_stored, to_config
 from dfl_unlearn.experiment.definition import Experiment, Study
 from dfl_unlearn.experiment.in_memory_inputs import holds_inputs
 from dfl_unlearn.experiment.joins_and_requests import apply_events, steps_taken

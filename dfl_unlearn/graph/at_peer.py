@@ -37,10 +37,7 @@ from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.graph.methods.graph_eraser import GraphEraser
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import GraphModel
-from dfl_unlearn.graph.networks.ridge import (
-    RidgeState,
-    ridge_sufficient_statistics,
-)
+from dfl_unlearn.graph.networks.ridge import RidgeState, ridge_sufficient_statistics
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, public_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree

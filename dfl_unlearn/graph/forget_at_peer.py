@@ -24,10 +24,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.graph.at_peer import unlearn_at_owner
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import Forgotten, GraphMethod

@@ -43,10 +43,7 @@ from dfl_unlearn.graph.evidence.membership_attacks import (
     MembershipAttackResult,
     matched_nonmembers,
 )
-from dfl_unlearn.graph.evidence.outputs_and_explanations import (
-    ModelEvidence,
-    probe_gnn,
-)
+from dfl_unlearn.graph.evidence.outputs_and_explanations import ModelEvidence, probe_gnn
 from dfl_unlearn.graph.evidence.retraining_distance import (
     MEASURES,
     Measured,

@@ -42,14 +42,8 @@ from dfl_unlearn.language.generation import (
     prompt_batches,
     warn_of_cut_answers,
 )
-from dfl_unlearn.language.model_loading import (
-    LOADED_OTHERWISE_IN_0_6,
-    network_of_0_6,
-)
-from dfl_unlearn.language.text_loss import (
-    TextLossModule,
-    vocabulary_size,
-)
+from dfl_unlearn.language.model_loading import LOADED_OTHERWISE_IN_0_6, network_of_0_6
+from dfl_unlearn.language.text_loss import TextLossModule, vocabulary_size
 from dfl_unlearn.language.text_records import QAPair, Text
 from dfl_unlearn.language.texts import Encoded, Encoder
 from dfl_unlearn.language.threats.request_screening import suspicious_words

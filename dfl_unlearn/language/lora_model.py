@@ -12,10 +12,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.language.adapter_support import (
-    adapter_refusal,
-    warn_of_frozen_adapter,
-)
+from dfl_unlearn.language.adapter_support import adapter_refusal, warn_of_frozen_adapter
 from dfl_unlearn.language.adapters import (
     adapter_configs,
     has_only_plain_factors,

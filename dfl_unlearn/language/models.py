@@ -13,10 +13,7 @@ from dfl_unlearn.language.model_loading import (
     load_with,
     origin,
 )
-from dfl_unlearn.language.text_loss import (
-    sequence_log_likelihood,
-    token_log_likelihood,
-)
+from dfl_unlearn.language.text_loss import sequence_log_likelihood, token_log_likelihood
 
 __all__ = [
     "LanguageModel",

@@ -32,9 +32,7 @@ from dfl_unlearn.models.sequential.layer_list import (
     LayerProgram,
     fuse_pooling,
 )
-from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
-    Segment,
-)
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import Segment
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.sequential.torch_calls_to_layers import (
     LayerRecorder,

@@ -25,11 +25,7 @@ from dfl_unlearn._core.peer_names import (
     resolve_peer,
     to_single_line,
 )
-from dfl_unlearn.errors import (
-    ResourceError,
-    TopologyError,
-    UnknownPeerError,
-)
+from dfl_unlearn.errors import ResourceError, TopologyError, UnknownPeerError
 from dfl_unlearn.topology import mixing as _mixing
 from dfl_unlearn.topology.adjacency import adjacency_matrix, hop_distances
 from dfl_unlearn.topology.mixing import Stochastic, mixing_rules

@@ -28,11 +28,7 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_array, csgraph, csr_array, diags_array, eye_array, issparse
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.errors import (
-    InvalidMixingMatrixError,
-    InvalidTypeError,
-    TopologyError,
-)
+from dfl_unlearn.errors import InvalidMixingMatrixError, InvalidTypeError, TopologyError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.adjacency import adjacency_matrix, hop_distances
 from dfl_unlearn.topology.rounding import (

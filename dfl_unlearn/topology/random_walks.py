@@ -26,13 +26,7 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from scipy.sparse import (
-    coo_array,
-    csc_array,
-    csr_array,
-    diags_array,
-    eye_array,
-)
+from scipy.sparse import coo_array, csc_array, csr_array, diags_array, eye_array
 from scipy.sparse.linalg import spsolve
 
 from dfl_unlearn._core import validate

@@ -9,10 +9,7 @@ from scipy.sparse import csgraph
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import EDGES, PEERS, check_limit
-from dfl_unlearn.errors import (
-    DisconnectedGraphError,
-    TopologyError,
-)
+from dfl_unlearn.errors import DisconnectedGraphError, TopologyError
 from dfl_unlearn.topology.adjacency import adjacency_matrix
 from dfl_unlearn.topology.mixing import has_mixing_weights, mixing_rules, user
 from dfl_unlearn.topology.peer_order import ORDERS, Order, order_by_graph, order_by_name

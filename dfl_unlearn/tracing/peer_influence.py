@@ -9,9 +9,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
 from dfl_unlearn.tracing.asked_influence import asked_influence
-from dfl_unlearn.tracing.exact_influence import (
-    check_horizon,
-)
+from dfl_unlearn.tracing.exact_influence import check_horizon
 from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
 from dfl_unlearn.tracing.recent_traces import remembered_influence
 

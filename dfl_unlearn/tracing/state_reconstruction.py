@@ -23,10 +23,7 @@ from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
-from dfl_unlearn.errors import (
-    MissingRecordError,
-    ReplayDivergedError,
-)
+from dfl_unlearn.errors import MissingRecordError, ReplayDivergedError
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
     TOLERANCE,

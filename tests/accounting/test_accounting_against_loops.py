@@ -31,9 +31,7 @@ from dfl_unlearn.accounting.bounds import rewind_sensitivity as rewind
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
-from dfl_unlearn.accounting.mechanisms import (
-    SampledGaussianMechanism,
-)
+from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.noise import clip_and_add_noise, secure_noise
 from dfl_unlearn.errors import DflUnlearnError
 

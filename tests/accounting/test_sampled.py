@@ -4,12 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from oracles.sampled_gaussian import (
-    adaptive_rdp,
-    directions,
-    exact_rdp,
-    random_cases,
-)
+from oracles.sampled_gaussian import adaptive_rdp, directions, exact_rdp, random_cases
 
 from dfl_unlearn.accounting import sampled_gaussian
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, RdpCurve, rdp_gaussian

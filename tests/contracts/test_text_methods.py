@@ -10,13 +10,7 @@ import torch
 sys.path.append(str(Path(__file__).parents[1] / "language"))
 from small_language import TEXTS, adapted, whole
 
-from dfl_unlearn import (
-    ForgetRequest,
-    PeerData,
-    SimulationConfig,
-    simulate,
-    unlearn,
-)
+from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import (
     InvalidForgetSetError,

@@ -9,11 +9,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.poisoning import backdoored, mislabelled
-from dfl_unlearn.errors import (
-    DataError,
-    InvalidArgumentError,
-    InvalidForgetSetError,
-)
+from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
 
 
 @pytest.fixture(scope="module")

@@ -22,11 +22,7 @@ from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
-from dfl_unlearn.experiment import (
-    build_parts,
-    read_experiment,
-    to_config,
-)
+from dfl_unlearn.experiment import build_parts, read_experiment, to_config
 
 DIGITS = PeerData.load("digits", peers=4)
 TABLE = pd.DataFrame(

@@ -21,10 +21,7 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    ResourceError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, ResourceError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.models.zoo import models

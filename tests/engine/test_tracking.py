@@ -11,11 +11,7 @@ from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, evaluate, unl
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
-from dfl_unlearn.experiment import (
-    read_experiment,
-    resume_experiment,
-    run_experiment,
-)
+from dfl_unlearn.experiment import read_experiment, resume_experiment, run_experiment
 from dfl_unlearn.reporting.tensorboard import TensorBoard
 from dfl_unlearn.simulation.simulator import resume, simulate
 

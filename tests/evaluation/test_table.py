@@ -5,11 +5,7 @@ import sys
 
 import pytest
 
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    InvalidTypeError,
-    StoreWriteError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, StoreWriteError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, ResultsTable
 
 

@@ -9,12 +9,7 @@ from fuzz.mutate import LETTERS, VALUES, damaged, edited, json_edits, mutated
 from dfl_unlearn._core.files.config_file import to_toml
 from dfl_unlearn.cli.commands.unlearn import parse_requests
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.experiment import (
-    DEMO,
-    load_experiment,
-    read_experiment,
-    to_config,
-)
+from dfl_unlearn.experiment import DEMO, load_experiment, read_experiment, to_config
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.load_and_save import load_topology, save_graph
 

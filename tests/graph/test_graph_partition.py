@@ -6,13 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from dfl_unlearn import (
-    ForgetRequest,
-    NewtonFisher,
-    SimulationConfig,
-    simulate,
-    unlearn,
-)
+from dfl_unlearn import ForgetRequest, NewtonFisher, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.graph.datasets import load_graph

@@ -27,11 +27,7 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
     UnsupportedFormatError,
 )
-from dfl_unlearn.experiment import (
-    build_parts,
-    read_experiment,
-    to_config,
-)
+from dfl_unlearn.experiment import build_parts, read_experiment, to_config
 from dfl_unlearn.models.zoo import models
 
 GOOD = {

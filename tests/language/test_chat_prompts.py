@@ -6,14 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from library_models import (
-    LAST_TURN,
-    OPENING,
-    TURNS,
-    llama,
-    tf,
-    visual_parts,
-)
+from library_models import LAST_TURN, OPENING, TURNS, llama, tf, visual_parts
 from small_language import whole
 
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError

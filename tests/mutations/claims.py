@@ -10,11 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from unittest import mock
 
-from contracts import (
-    test_noise_of_its_own,
-    test_two_worlds,
-    test_what_claims_rest_on,
-)
+from contracts import test_noise_of_its_own, test_two_worlds, test_what_claims_rest_on
 from unlearning.certificates import test_adaptivity, test_ledger_truth
 
 from dfl_unlearn.accounting import certificate

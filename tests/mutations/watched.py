@@ -10,15 +10,7 @@ from unittest import mock
 import numpy as np
 import torch
 from mutations import detectors
-from networks import (
-    blobs,
-    full_batch,
-    opposed_run,
-    path4,
-    r4_data,
-    r4_request,
-    ridge,
-)
+from networks import blobs, full_batch, opposed_run, path4, r4_data, r4_request, ridge
 from noises import measured, noise_of
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std

@@ -14,21 +14,14 @@ from dfl_unlearn.engine.personal_state import (
     personalized_params,
     unflatten_personal_state,
 )
-from dfl_unlearn.errors import (
-    CorruptStateError,
-    InputFileError,
-    StoreCorruptError,
-)
+from dfl_unlearn.errors import CorruptStateError, InputFileError, StoreCorruptError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune as GossipFineTune
-from dfl_unlearn.unlearning.storage.outcomes import (
-    commit_outcome,
-    load_outcomes,
-)
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 3])
 PINS = AtPeer(method=FineTune(epochs=1), reentry="pinned")

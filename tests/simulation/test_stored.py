@@ -42,10 +42,7 @@ from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModel
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.storage import outcomes
-from dfl_unlearn.unlearning.storage.outcomes import (
-    commit_outcome,
-    load_outcomes,
-)
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(

@@ -3,11 +3,7 @@ import pytest
 from networks import blobs
 
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.errors import (
-    DisconnectedGraphError,
-    InvalidTypeError,
-    TopologyError,
-)
+from dfl_unlearn.errors import DisconnectedGraphError, InvalidTypeError, TopologyError
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import (

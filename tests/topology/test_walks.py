@@ -8,11 +8,7 @@ from hypothesis import strategies as st
 from oracles import walks as oracle
 from scipy import stats
 
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    TopologyError,
-    UnknownPeerError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, TopologyError, UnknownPeerError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.generators import exponential
 from dfl_unlearn.topology.graph import Topology

@@ -4,14 +4,8 @@ import networkx as nx
 import numpy as np
 from networks import blobs, full_batch
 
-from dfl_unlearn import (
-    ForgetRequest,
-    simulate,
-)
-from dfl_unlearn.engine.failures.plan import (
-    FaultPlan,
-    ScheduledChurn,
-)
+from dfl_unlearn import ForgetRequest, simulate
+from dfl_unlearn.engine.failures.plan import FaultPlan, ScheduledChurn
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.topology.graph import Topology

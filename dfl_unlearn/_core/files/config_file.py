@@ -17,10 +17,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
-from dfl_unlearn.errors import (
-    ConfigError,
-    UnsupportedFormatError,
-)
+from dfl_unlearn.errors import ConfigError, UnsupportedFormatError
 
 _LOG = logging.getLogger(__name__)
 

@@ -19,10 +19,7 @@ from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.engine.training.setting_keywords import given_settings
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.evaluation.peer_answers import lacks_values
-from dfl_unlearn.experiment import (
-    build_parts,
-    resolved_requests,
-)
+from dfl_unlearn.experiment import build_parts, resolved_requests
 from dfl_unlearn.experiment.config_files import lacks_size, peers_in_table
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.protocol_arguments import USUAL, register_protocols

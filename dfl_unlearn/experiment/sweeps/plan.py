@@ -17,12 +17,7 @@ from dfl_unlearn._core.settings_serialization import (
     release_defaults,
 )
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
-from dfl_unlearn.experiment import (
-    Experiment,
-    override,
-    read_experiment,
-    to_config,
-)
+from dfl_unlearn.experiment import Experiment, override, read_experiment, to_config
 from dfl_unlearn.experiment.config_files import map_sections, with_release_defaults
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.schema import ReportSection

@@ -35,10 +35,7 @@ from dfl_unlearn.experiment.sweeps.benchmark import (
     sweep_of_points,
 )
 from dfl_unlearn.experiment.sweeps.listed_values import is_list, listed
-from dfl_unlearn.experiment.sweeps.objects_to_config import (
-    ObjectTables,
-    protocol_table,
-)
+from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables, protocol_table
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import algorithms_of_sweep
 from dfl_unlearn.experiment.sweeps.run import run_sweep

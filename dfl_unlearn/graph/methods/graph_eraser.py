@@ -25,10 +25,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetKind
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    InvalidHyperparameterError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.partition import GraphParts, partition_graph

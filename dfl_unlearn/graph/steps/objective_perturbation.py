@@ -10,18 +10,12 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from dfl_unlearn.accounting.certificate import (
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
-from dfl_unlearn.errors import (
-    MissingInputError,
-    UnsupportedModelError,
-)
+from dfl_unlearn.errors import MissingInputError, UnsupportedModelError
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.logistic import (
     Logistic,

@@ -10,11 +10,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import (
-    Assumption,
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
 from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.references import NOT_FINITE

@@ -48,10 +48,7 @@ from dfl_unlearn.reporting.plots.topology import (
     log_influence_colour_scale,
     set_influence_ticks,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Series,
-    series_rows,
-)
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     arrival_rounds,

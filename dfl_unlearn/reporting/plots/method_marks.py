@@ -16,9 +16,7 @@ from dfl_unlearn.accounting.guarantee_statement import (
     strongest_first,
 )
 from dfl_unlearn.reporting.plots._style import GREY
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    format_seeds,
-)
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     fill_opacity,

@@ -13,9 +13,7 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
-from dfl_unlearn.evaluation.training_scores import (
-    TRAINING,
-)
+from dfl_unlearn.evaluation.training_scores import TRAINING
 from dfl_unlearn.reporting.results.benchmark_trials import (
     StoredTrial,
     lone_attacks,
@@ -35,9 +33,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     table_columns,
     text_table,
 )
-from dfl_unlearn.reporting.results.influence_notes import (
-    joined_modes,
-)
+from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.merged_trials import (
     merge_trials,
     without_repeated_reference,
@@ -45,10 +41,7 @@ from dfl_unlearn.reporting.results.merged_trials import (
 from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.setting_labels import entry_at
 from dfl_unlearn.reporting.results.study_names import StudyNames, is_request_axis
-from dfl_unlearn.reporting.results.sweep_dimensions import (
-    GAP,
-    Dimension,
-)
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP, Dimension
 from dfl_unlearn.reporting.results.sweep_join import (
     number_repeated_names,
     stored_config,

@@ -13,9 +13,7 @@ from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import TRAINING
 from dfl_unlearn.reporting.results.corrected_results import with_correction_notes
-from dfl_unlearn.reporting.results.influence_notes import (
-    joined_modes,
-)
+from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.missing_results import (
     NOT_RUN,
     is_deliberate,

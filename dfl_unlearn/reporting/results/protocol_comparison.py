@@ -33,9 +33,7 @@ from dfl_unlearn.reporting.results.merged_trials import (
     without_repeated_reference,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.sweep_dimensions import (
-    GAP,
-)
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.reporting.results.table_notes import join_names, select_notes
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.trial import Trial

@@ -20,11 +20,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.evaluate_outcome import SharedEvaluation
 from dfl_unlearn.evaluation.peer_sample import peers_to_display
 from dfl_unlearn.evaluation.refutation import TWIN_METRICS, refutation
-from dfl_unlearn.evaluation.tables.metric_table import (
-    NETWORK,
-    WORLDS,
-    ResultsTable,
-)
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, ResultsTable
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,

@@ -15,10 +15,7 @@ from dfl_unlearn.evaluation.tables.before_after_summary import ranking_direction
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, largest
-from dfl_unlearn.reporting.results.influence_notes import (
-    is_mixed,
-    joined_modes,
-)
+from dfl_unlearn.reporting.results.influence_notes import is_mixed, joined_modes
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.unlearning.cost import TIME
 

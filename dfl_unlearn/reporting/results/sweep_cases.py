@@ -18,11 +18,7 @@ from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.settings_serialization import RELEASE
-from dfl_unlearn.errors import (
-    InputFileError,
-    RunLockedError,
-    UnsupportedFormatError,
-)
+from dfl_unlearn.errors import InputFileError, RunLockedError, UnsupportedFormatError
 from dfl_unlearn.reporting.results.case_notes import CaseNote, notes_from_json
 
 FORMAT = 2

@@ -7,12 +7,7 @@ from typing import Any, cast
 from dfl_unlearn._core.settings_serialization import settings_to_dicts, stored_fields
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.config import (
-    LocalSteps,
-    SimulationConfig,
-    foreign,
-    trainers,
-)
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, trainers
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan

@@ -40,10 +40,7 @@ from dfl_unlearn.data.peer_data import (
     with_sorted_lists,
 )
 from dfl_unlearn.data.poisoning import BackdoorSettings
-from dfl_unlearn.data.preprocessing_assumptions import (
-    statistics_of,
-    with_statistics,
-)
+from dfl_unlearn.data.preprocessing_assumptions import statistics_of, with_statistics
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.models.flat import FlatModel

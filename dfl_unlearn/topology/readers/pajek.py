@@ -23,9 +23,7 @@ from dfl_unlearn.topology.readers.edge_arrays import (
     EdgeArrays,
     try_parse_float,
 )
-from dfl_unlearn.topology.readers.graphml_gexf import (
-    reject_undeclared_node,
-)
+from dfl_unlearn.topology.readers.graphml_gexf import reject_undeclared_node
 from dfl_unlearn.topology.readers.node_name_order import is_count
 from dfl_unlearn.topology.simple_graph import check_graph_size
 

@@ -15,16 +15,10 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.joined_peers import FIRST
-from dfl_unlearn.data.preprocessing_assumptions import (
-    statistics_cover_forgotten_rows,
-)
+from dfl_unlearn.data.preprocessing_assumptions import statistics_cover_forgotten_rows
 from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.personal_state import peers_with_operators
-from dfl_unlearn.engine.trained_run import (
-    HELD_OUT,
-    TrainedRun,
-    state_digest,
-)
+from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
 from dfl_unlearn.models.held_data import ModelWithData
 from dfl_unlearn.simulation.folder.feature_verification import transform_tensors
 from dfl_unlearn.simulation.folder.retained_data import JOINED_ROWS

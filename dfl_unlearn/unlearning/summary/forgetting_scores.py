@@ -36,9 +36,7 @@ from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.models.image_judge import Judge
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.recovery_curve import (
-    MOST_PEERS,
-)
+from dfl_unlearn.unlearning.recovery_curve import MOST_PEERS
 from dfl_unlearn.unlearning.summary.forgetting_note import (
     DRAWN,
     TITLES,

@@ -6,9 +6,7 @@ import pytest
 from oracles.linear_view import linear_view_gdp_mu
 from oracles.networks import metropolis
 
-from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import (
-    observable_dp_rounds,
-)
+from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import observable_dp_rounds
 
 PATH = metropolis([(0, 1), (1, 2), (2, 3)], 4)
 STAR = metropolis([(0, i) for i in range(1, 5)], 5)

@@ -5,25 +5,17 @@ import math
 import numpy as np
 import pytest
 
-from dfl_unlearn import (
-    ForgetRequest,
-)
+from dfl_unlearn import ForgetRequest
 from dfl_unlearn.engine.events.local_steps import TurnExecutor
 from dfl_unlearn.engine.events.round_operations import LocalTurn
-from dfl_unlearn.engine.failures.plan import (
-    Delay,
-    MessageLoss,
-    ScheduledChurn,
-)
+from dfl_unlearn.engine.failures.plan import Delay, MessageLoss, ScheduledChurn
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
 from dfl_unlearn.engine.trainers.asynchronous.random_walk import RandomWalk
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.errors import (
-    NumericalError,
-)
+from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import (
     leave_out,

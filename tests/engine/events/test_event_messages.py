@@ -31,17 +31,9 @@ from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
 from dfl_unlearn.engine.trainers.asynchronous.random_walk import RandomWalk
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.topology.schedules import schedules
-from tests.engine.events.event_cases import (
-    SIZE,
-    TRAINERS,
-    named,
-    trained,
-)
+from tests.engine.events.event_cases import SIZE, TRAINERS, named, trained
 
 WHOLE = HEADER_BYTES + 8 * SIZE
 

@@ -16,22 +16,11 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.engine.failures.plan import (
-    Delay,
-    FaultPlan,
-    MarkovChurn,
-    MessageLoss,
-)
+from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-)
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.tracing.exact_influence import leave_out
-from tests.engine.events.event_cases import (
-    TRAINERS,
-    named,
-    trained,
-)
+from tests.engine.events.event_cases import TRAINERS, named, trained
 
 FAULTS = FaultPlan(
     models=(

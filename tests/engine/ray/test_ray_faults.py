@@ -20,11 +20,7 @@ from dfl_unlearn.engine.ray.fault_hook import (
 )
 from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.errors import (
-    ConfigError,
-    ResourceError,
-    StalledError,
-)
+from dfl_unlearn.errors import ConfigError, ResourceError, StalledError
 
 
 @pytest.fixture(scope="module")

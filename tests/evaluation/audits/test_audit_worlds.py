@@ -6,15 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from networks import (
-    full_batch,
-    l6_data,
-    logistic4,
-    path4,
-    r4_data,
-    r4_request,
-    ridge,
-)
+from networks import full_batch, l6_data, logistic4, path4, r4_data, r4_request, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps

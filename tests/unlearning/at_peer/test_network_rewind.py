@@ -7,13 +7,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
-from oracles.network_rewinding import (
-    descend,
-    gradient,
-    instance,
-    ring,
-    without,
-)
+from oracles.network_rewinding import descend, gradient, instance, ring, without
 from torch import nn
 
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity

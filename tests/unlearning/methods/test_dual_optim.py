@@ -5,11 +5,7 @@ import torch
 from alternating_tasks import loop, losses, same, task_of
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.errors import (
-    ConfigError,
-    InvalidHyperparameterError,
-    UnknownNameError,
-)
+from dfl_unlearn.errors import ConfigError, InvalidHyperparameterError, UnknownNameError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune

@@ -34,13 +34,8 @@ from dfl_unlearn.accounting.rdp import (
     rdp_to_epsilon,
 )
 from dfl_unlearn.topology.random_walks import draw_lap, walk_matrix
-from dfl_unlearn.unlearning.protocols.rr_du import (
-    certificate as walk_certificate,
-)
-from dfl_unlearn.unlearning.protocols.rr_du import (
-    gradient_alignment,
-    step_rules,
-)
+from dfl_unlearn.unlearning.protocols.rr_du import certificate as walk_certificate
+from dfl_unlearn.unlearning.protocols.rr_du import gradient_alignment, step_rules
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_laps
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule

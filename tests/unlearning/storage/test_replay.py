@@ -26,9 +26,7 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.storage import attempt_folders
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
-from dfl_unlearn.unlearning.storage.replay_committed_requests import (
-    committed_requests,
-)
+from dfl_unlearn.unlearning.storage.replay_committed_requests import committed_requests
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)

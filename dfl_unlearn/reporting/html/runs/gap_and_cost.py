@@ -13,9 +13,7 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     category_axis,
     mean_with_range_whiskers,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    PeerRange,
-)
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import PeerRange
 from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
     RetrainingGaps,
     retraining_gaps,

@@ -9,9 +9,7 @@ from dfl_unlearn.accounting.certificate import SEES
 from dfl_unlearn.accounting.ledger.entries import Scope
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_accuracy_or_error
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    format_seeds,
-)
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text,
     chooses_protocol,

@@ -35,9 +35,7 @@ from dfl_unlearn.reporting.results.influence_notes import (
 )
 from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
 from dfl_unlearn.reporting.results.study_names import StudyNames
-from dfl_unlearn.reporting.results.sweep_dimensions import (
-    Dimension,
-)
+from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
 from dfl_unlearn.reporting.results.sweep_view import (
     Attempt,
     Case,

@@ -11,11 +11,7 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     Regime,
     trajectory_sensitivity,
 )
-from dfl_unlearn.accounting.certificate import (
-    Assumption,
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory

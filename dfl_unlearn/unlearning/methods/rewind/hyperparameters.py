@@ -6,10 +6,7 @@ from typing import Literal, get_args
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import Regime, TrajectoryBound
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
-    InvalidPrivacyParameterError,
-)
+from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 
 
 @dataclass(frozen=True, kw_only=True)

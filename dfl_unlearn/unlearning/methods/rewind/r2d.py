@@ -62,9 +62,7 @@ from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
-)
+from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.certificate import (

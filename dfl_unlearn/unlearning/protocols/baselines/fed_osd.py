@@ -35,10 +35,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.unlearning.chosen_options import (
-    EVALUATION_MODE,
-    GROWING_ROUNDS,
-)
+from dfl_unlearn.unlearning.chosen_options import EVALUATION_MODE, GROWING_ROUNDS
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts

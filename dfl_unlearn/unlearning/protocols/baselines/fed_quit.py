@@ -24,10 +24,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.offloading import offloaded
-from dfl_unlearn.unlearning.chosen_options import (
-    EVALUATION_MODE,
-    GROWING_ROUNDS,
-)
+from dfl_unlearn.unlearning.chosen_options import EVALUATION_MODE, GROWING_ROUNDS
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (

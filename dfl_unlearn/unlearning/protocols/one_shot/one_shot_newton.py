@@ -38,10 +38,7 @@ from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    active_release,
-)
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
     check_earlier_steps,
