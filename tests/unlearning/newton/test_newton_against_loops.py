@@ -9,6 +9,7 @@ import pytest
 import torch
 from noises import measured, noise_of
 from numpy.linalg import eigvalsh, norm, solve
+from oracles.published_newton import published_step
 from scipy.linalg import block_diag
 from uneven_network import (
     DATA,
@@ -80,6 +81,25 @@ def test_the_default_releases_a_model_within_its_measured_distance(kind, weighti
     assert_close(outcome.info["model_norm"], norm(theta))
     assert_close(outcome.info["noise_norm"], std * norm(noise_of(outcome)))
     assert_close(outcome.info["expected_noise_norm"], std * np.sqrt(P))
+
+
+@every_removal
+def test_the_preset_of_the_paper_takes_the_published_step(kind, weighting):
+    removal = Removal(kind, weighting)
+    preset = NewtonFisher.preset("wu2026")
+    outcome = removal.unlearn(replace(preset, recovery_rounds=0))
+    expected = published_step(
+        SAMPLES,
+        removal.models,
+        removal.before,
+        removal.after,
+        l2=L2,
+        damping=0.1,
+        sparsify=0.5,
+        noise=1.01 * preset.residual_cap * UNIT_STD * noise_of(outcome).numpy(),
+    )
+    moves = outcome.state.params.numpy() - removal.models
+    assert_close(moves, expected - removal.models)
 
 
 @pytest.mark.parametrize(

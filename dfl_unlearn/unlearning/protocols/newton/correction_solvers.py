@@ -2,7 +2,8 @@
 
 All messages are all-reduces along a tree: P numbers per gradient, per curvature product
 and per diagonal, and once per step all entries of the blocks, factors or full matrix.
-``local`` sends nothing for curvature.
+``local`` sends nothing for curvature. The step of the source paper, with its formula,
+is in ``published_step``.
 """
 
 import math
@@ -10,7 +11,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -39,13 +39,16 @@ from dfl_unlearn.unlearning.algorithm_release import (
     uses_algorithms_of_0_3,
 )
 from dfl_unlearn.unlearning.batch_gradients import computes_in_c
-from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import ALL_PASSES, AUTOGRAD_REFIT
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.compiled_passes import CompiledPasses
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
+)
+from dfl_unlearn.unlearning.protocols.newton.published_step import (
+    reweighted_rows,
+    take_newton_steps,
 )
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
 
@@ -105,19 +108,29 @@ def correct_mean_model(
     None takes ``newton_steps`` fixed steps. With ``measures``, the final gradient is
     all-reduced even under ``assume_stationary``. ``costs`` also records what is logged.
     """
-    run, name = peers.run, peers.request.request_id
+    run = peers.run
+    request_id = peers.request.request_id
     costs = costs or SolverCosts(peers)
-    quick = protocol.steps_are_open
     if target is not None and protocol.curvature == "exact_cg":
-        solve = _quasi_newton_to_target if quick else _newton_cg_to_target
-        if quick and protocol.subsampled_newton:
+        if not protocol.steps_are_open:
+            solve = _newton_cg_to_target
+        elif protocol.subsampled_newton:
             solve = _subsampled_newton_to_target
+        else:
+            solve = _quasi_newton_to_target
         return solve(protocol, objective, start, target, costs)
-    if quick:
-        generator = peers.rng.numpy("method", request=f"{name}/refit")
+    if protocol.steps_are_open:
+        generator = peers.rng.numpy("method", request=f"{request_id}/refit")
         return _refit_neural_network(protocol, objective, start, generator, costs)
+
     steps = _NewtonStepper(protocol, costs, objective)
-    if target is not None:
+    if target is None:
+        # The published step: theta <- theta - D^-1 g.
+        theta, norms, gradients = take_newton_steps(
+            protocol, run, objective, start, steps
+        )
+    else:
+        # A line search keeps a poor estimate of the curvature from diverging.
         path = descend(
             objective,
             start,
@@ -126,15 +139,20 @@ def correct_mean_model(
             least_steps=protocol.newton_steps,
             most_steps=protocol.newton_steps_max,
         )
-        theta, norms, gradients = path.theta, path.residuals, path.gradients
+        theta = path.theta
+        norms = path.residuals
+        gradients = path.gradients
+
+    # Stationary steps need no sum over all peers; only the certificate's distance does.
+    if not protocol.assume_stationary:
+        summed = gradients
+    elif measures:
+        summed = 1
     else:
-        theta, norms, gradients = _unchecked_newton_steps(
-            protocol, run, objective, start, steps
-        )
-    summed = int(measures) if protocol.assume_stationary else gradients
+        summed = 0
     # The other gradients are not communicated.
     if protocol.assume_stationary and ALL_PASSES not in protocol.earlier_steps:
-        costs.compute_by_peer(protocol.newton_steps * _reweighted_rows(run, objective))
+        costs.compute_by_peer(protocol.newton_steps * reweighted_rows(run, objective))
     else:
         costs.compute((gradients - summed) * objective.rows)
     for _ in range(summed):
@@ -143,15 +161,6 @@ def correct_mean_model(
     return MeanCorrection(
         theta=theta, residuals=norms, solver_residuals=tuple(steps.solver_residuals)
     )
-
-
-def _reweighted_rows(run: TrainedRun, objective: Objective) -> NDArray[np.int64]:
-    """Return how many samples of each peer the request reweights, shape ``(N,)``.
-
-    A stationary step needs only their gradients: all others cancel in grad F- - grad F.
-    The simulator evaluates both gradients in full, as its trace has the norm of one.
-    """
-    return run.data.count_by_peer(objective.weights != network_objective(run).weights)
 
 
 def subsamples_by_default(run: TrainedRun) -> bool:
@@ -281,31 +290,6 @@ def _refit_neural_network(
     )
 
 
-def _unchecked_newton_steps(
-    protocol: NewtonFields,
-    run: TrainedRun,
-    objective: Objective,
-    start: Tensor,
-    steps: "_NewtonStepper",
-) -> tuple[Tensor, tuple[float, ...], int]:
-    """Take ``newton_steps`` unchecked steps; return point, norms and gradient count."""
-    theta = start.double().clone()
-    full = network_objective(run) if protocol.assume_stationary else None
-    norms: list[float] = []
-    gradients = 0
-    for step in range(protocol.newton_steps + 1):
-        gradient = objective.gradient(theta)
-        gradients += 1
-        norms.append(float(gradient.norm()))
-        if step == protocol.newton_steps:
-            break
-        if full is not None:
-            gradient = gradient - full.gradient(theta)
-            gradients += 1
-        theta = theta + steps(theta, gradient, step)
-    return theta, tuple(norms), gradients
-
-
 class _NewtonStepper:
     """Compute Newton steps for the chosen curvature and count their cost."""
 
@@ -313,16 +297,20 @@ class _NewtonStepper:
         self, protocol: NewtonFields, costs: SolverCosts, objective: Objective
     ) -> None:
         """Store the inputs shared by all steps."""
-        self._protocol, self._costs, self._objective = protocol, costs, objective
-        peers = costs.peers
-        self._run, self._request, self._rng = peers.run, peers.request, peers.rng
+        self._protocol = protocol
+        self._costs = costs
+        self._objective = objective
+        self._run = costs.peers.run
+        self._request = costs.peers.request
+        self._rng = costs.peers.rng
         self.solver_residuals: list[float] = []
         self.solver_iterations = 0
         self._gradients = self._hvps = 0  # since the last message
 
     def __call__(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
-        """Return the step from theta, shape ``(P,)``."""
-        how, damping = self._protocol.curvature, self._protocol.damping
+        """Return ``-D^-1 gradient``, ``(P,)``; D is the damped curvature at theta."""
+        how = self._protocol.curvature
+        damping = self._protocol.damping
         if how == "exact_cg":
             move = self._cg_step(self._objective, theta, gradient)
             self._log_curvature_products(
@@ -387,15 +375,17 @@ class _NewtonStepper:
 
     def _scaled_requester_objective(self) -> Objective:
         """Return the requester's local objective, scaled to the global weight."""
-        objective, rows = self._objective, self._run.data.rows(self._request.requester)
+        objective = self._objective
+        rows = self._run.data.rows(self._request.requester)
         weights = np.zeros_like(objective.weights)
         weights[rows] = objective.weights[rows]
         scale = objective.weights.sum() / weights.sum()
         return replace(objective, weights=weights * scale)
 
     def _lissa(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
-        """Return the step by the Neumann series."""
-        objective, damping = self._objective, self._protocol.damping
+        """Return the step by the Neumann series H^-1 = sum_k (I - H / s)^k / s."""
+        objective = self._objective
+        damping = self._protocol.damping
         name = f"{self._request.request_id}/lissa"
         smoothness = proven_smoothness(objective)
         if smoothness is None:
@@ -410,6 +400,8 @@ class _NewtonStepper:
             self._log_curvature_products(_POWER_PRODUCTS)
         else:
             self._log_all_reduce("largest input norm", 1)
+        # The eigenvalues of H lie between shortest and s = scale. After k terms, the
+        # remainder is at most exp(-k shortest / s), which is 0.1 at k = needed.
         scale = smoothness + damping
         shortest = objective.model.l2 + damping
         needed = scale / shortest * math.log(10) if shortest > 0 else math.inf
@@ -434,7 +426,8 @@ class _NewtonStepper:
 
     def _take_work(self) -> tuple[int, int]:
         """Return the gradients and Hessian-vector products not yet counted."""
-        work, self._gradients, self._hvps = (self._gradients, self._hvps), 0, 0
+        work = (self._gradients, self._hvps)
+        self._gradients = self._hvps = 0
         return work
 
     def _log_curvature_products(self, count: int) -> None:

@@ -12,7 +12,8 @@ With the defaults, for a strongly convex model (``correct_and_release``):
 5. Broadcast it to all peers (``send``).
 6. Train for ``recovery_rounds`` on the retain set.
 
-For a neural network, step 2 takes damped Fisher steps, and nothing is proven.
+For a neural network, step 2 takes damped Fisher steps, and nothing is proven. The
+paper's own step, the preset ``wu2026``, is in ``published_step`` with its formula.
 
 A rigorous reconstruction after Wu, Tao, Zhou, Chen, Dressler and Yu, *Certified
 Unlearning in Decentralized Federated Learning* (arXiv 2601.06436, 2026), whose theorems
@@ -33,7 +34,8 @@ symbol                          name here
 
 Each variant defines its correction, noise and certificate text in one module:
 ``mean_model_variant``, ``local_model_variants``, ``fixed_point_variant`` and
-``requester_only_variant``.
+``requester_only_variant``. The tests in ``test_newton_against_loops.py`` repeat each
+in NumPy, with the plain loops over samples of ``tests/oracles/softmax_objective.py``.
 
 The guarantee is relative to the exact target plus the same noise and post-processing,
 not to a finite retraining run.
@@ -255,7 +257,8 @@ def correct_and_release(peers: ProtocolContext, variant: NewtonVariant) -> Outco
         correction = with_present_peers(peers, minimize)
     # 3. sigma hides any shift up to residual_cap; a larger distance is refused.
     statement = state_guarantee(variant, peers, correction)
-    certificate, gaussian = statement.certificate, statement.plan.release
+    certificate = statement.certificate
+    gaussian = statement.plan.release
     # 4. theta + N(0, sigma^2 I), charged to the ledger.
     release = partial(peers.release, certificate=certificate, part=gaussian)
     noised = variant.add_noise(correction, release)
