@@ -18,6 +18,10 @@ unlearning.
 With ``trials``, every method gets that many values. A grid is extended while its best
 value lies at an end, and is refined otherwise.
 
+The best rate often lies just below one that destroys the model, and that edge differs
+between seeds. With ``safety_seeds``, each value is therefore first tried on these seeds
+at 1.5 times its size. It is rejected if it then does more harm than good.
+
 Prints the grid, and writes ``grid.csv`` and ``<data>.toml`` to
 ``runs/tune_forget_learning_rate``. With ``write=true``, the latter also replaces
 ``recipes/<data>.toml``.
@@ -76,6 +80,14 @@ RATELESS = ("fisher-forgetting", "influence-unlearning", "ssd")
 """Methods without a learning rate; ``KNOBS`` applies to them at a peer too."""
 BELOW_ONE = ("neg-grad-plus",)
 """Methods whose value is a weight below 1. The search scales its distance from 1."""
+SAFETY_FACTOR = 1.5
+"""How much larger a value is made for its trial on the safety seeds."""
+TOLERATED_HARM = 0.01
+"""By how much that trial's paired gap may exceed the one without unlearning."""
+
+Deviations = Callable[[Method | None], NDArray[np.float64] | None]
+"""Gives the deviations of a method, or of no unlearning, shape ``(seeds, metrics)``.
+The result is None if the method rejects the request."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +100,7 @@ class Settings:
         network: Whether the methods run at a peer of a network.
         methods: Method names as in the tables; () selects all in ``KNOBS``.
         seeds: Seeds of training and forget sets, distinct from the comparison's.
+        safety_seeds: Further seeds, on which a larger value must do no harm.
         trials: Values to try for each method; 0 tries only its grid.
         oracle: Whether to tune against a retrained model.
         write: Whether to overwrite the recipe file.
@@ -99,6 +112,7 @@ class Settings:
     network: bool = False
     methods: tuple[str, ...] = ()
     seeds: tuple[int, ...] = (100, 101)
+    safety_seeds: tuple[int, ...] = ()
     trials: int = 0
     oracle: bool = True
     write: bool = False
@@ -126,21 +140,30 @@ class Settings:
 
 @dataclass(frozen=True, kw_only=True)
 class Try:
-    """Deviations of one method with one value, shape ``(seeds, metrics)``."""
+    """Deviations of one method with one value, shape ``(seeds, metrics)``.
+
+    Those of a value that is not ``safe`` come from the safety seeds.
+    """
 
     setting: str
     name: str
     value: float
     off: NDArray[np.float64]
+    safe: bool = True
+
+    @property
+    def score(self) -> tuple[bool, float]:
+        """The key that sorts safe values first, and then by their gap."""
+        return not self.safe, gap_of(self.off)
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
     recipes = method_recipes.of(settings.data, tuple(SETTINGS))
-    found: dict[tuple[str, str], dict[float, NDArray[np.float64]]] = {}
+    found: dict[tuple[str, str], dict[float, Try]] = {}
     for one in tries(settings, recipes):
-        found.setdefault((one.setting, one.name), {})[one.value] = one.off
+        found.setdefault((one.setting, one.name), {})[one.value] = one
     if not found:
         print("nothing was tuned: every method rejected every request; nothing written")
         return
@@ -151,13 +174,16 @@ def main(arguments: list[str] | None = None) -> None:
     tables = {name: dict(table) for name, table in recipes.tables.items()}
     grid: list[dict[str, Any]] = []
     for (setting, name), by_value in found.items():
-        gaps = {value: gap_of(off) for value, off in by_value.items()}
-        best = best_of(gaps)
+        scores = {value: one.score for value, one in by_value.items()}
+        best = best_of(scores)
         table = setting + (method_recipes.NETWORK if settings.network else "")
         texts = []
-        for value, gap in sorted(gaps.items()):
-            paired = 100 * float(np.abs(by_value[value]).mean())
+        for value, one in sorted(by_value.items()):
+            gap = gap_of(one.off)
+            paired = 100 * paired_gap_of(one.off)
             mark = "*" if value == best else ""
+            if not one.safe:
+                mark += " unsafe"
             texts.append(f"{value:g}: {100 * gap:.2f} ({paired:.2f}){mark}")
             grid.append(
                 {
@@ -166,10 +192,11 @@ def main(arguments: list[str] | None = None) -> None:
                     "value": value,
                     "gap": round(100 * gap, 2),
                     "paired_gap": round(paired, 2),
+                    "safe": one.safe,
                     "chosen": value == best,
                 }
             )
-        if not is_inside(gaps):
+        if not is_inside(scores):
             texts.append("(the best value ends the grid)")
         print(f"{setting:12} {name:24} {'  '.join(texts)}", flush=True)
         method = tunable(recipes, setting)[name]
@@ -205,7 +232,8 @@ def tunable(recipes: Recipes, setting: str) -> dict[str, Method]:
 
 def how(settings: Settings) -> str:
     """Return the recipe header's sentence on how the values were tuned."""
-    shared = [seed for seed in settings.seeds if seed in REPORTED.seeds]
+    seeds = settings.seeds + settings.safety_seeds
+    shared = [seed for seed in seeds if seed in REPORTED.seeds]
     others = (
         f"of which {shared} are the comparison's, too,"
         if shared
@@ -213,7 +241,7 @@ def how(settings: Settings) -> str:
     )
     trials = f", with {settings.trials} trials each" if settings.trials else ""
     return (
-        f"last by tune_forget_learning_rate.py on seeds {settings.seeds}, {others} and "
+        f"last by tune_forget_learning_rate.py on seeds {seeds}, {others} and "
         f"on validation rows{trials}"
     )
 
@@ -236,6 +264,24 @@ def tries(settings: Settings, recipes: Recipes) -> Iterator[Try]:
 def tries_of(settings: Settings, job: tuple[str, Mapping[str, Method]]) -> list[Try]:
     """Return every method's deviations in one setting, for every value tried."""
     setting, chosen = job
+    deviations = deviations_on(settings, setting, chosen, settings.seeds)
+    safety = None
+    if settings.safety_seeds:
+        safety = deviations_on(settings, setting, chosen, settings.safety_seeds)
+    return [
+        one
+        for name, method in chosen.items()
+        for one in searched(settings, setting, name, method, deviations, safety)
+    ]
+
+
+def deviations_on(
+    settings: Settings,
+    setting: str,
+    chosen: Mapping[str, Method],
+    seeds: tuple[int, ...],
+) -> Deviations:
+    """Train a model for each seed, and return the function that tries a method."""
     cases = [
         Case(
             training=TRAININGS[settings.data],
@@ -244,15 +290,15 @@ def tries_of(settings: Settings, job: tuple[str, Mapping[str, Method]]) -> list[
             seed=seed,
             validation=True,
         )
-        for seed in settings.seeds
+        for seed in seeds
     ]
     prepared = [prepare(case, chosen) for case in cases]
     origins = [four(x.retrained if settings.oracle else x.untouched) for x in prepared]
 
-    def deviations(method: Method) -> NDArray[np.float64] | None:
+    def deviations(method: Method | None) -> NDArray[np.float64] | None:
         found = []
         for case, origin in zip(prepared, origins, strict=True):
-            outcome = tried(case, method)
+            outcome = case.untouched if method is None else tried(case, method)
             if isinstance(outcome, DflUnlearnError):
                 return None
             after = four(outcome)
@@ -260,32 +306,42 @@ def tries_of(settings: Settings, job: tuple[str, Mapping[str, Method]]) -> list[
             found.append(off)
         return np.array(found)
 
-    return [
-        Try(setting=setting, name=name, value=value, off=off)
-        for name, method in chosen.items()
-        for value, off in searched(settings, method, deviations).items()
-    ]
+    return deviations
 
 
 def searched(
     settings: Settings,
+    setting: str,
+    name: str,
     method: Method,
-    deviations: Callable[[Method], NDArray[np.float64] | None],
-) -> dict[float, NDArray[np.float64]]:
-    """Return a method's deviations by value, except where it rejects the request."""
-    found = {}
+    deviations: Deviations,
+    safety: Deviations | None = None,
+) -> list[Try]:
+    """Return a method's trials, except those in which it rejects the request."""
+    found = []
     is_weight = methods.name_of(method) in BELOW_ONE and not settings.network
 
     def mirrored(value: float) -> float:
         return round(1 - value, 8) if is_weight else value
 
-    def score(scaled: float) -> float:
+    def measured(on: Deviations, scaled: float) -> NDArray[np.float64] | None:
         value = mirrored(scaled)
-        off = deviations(tuned(method, value, settings.network)) if value > 0 else None
+        return on(tuned(method, value, settings.network)) if value > 0 else None
+
+    def score(scaled: float) -> tuple[bool, float]:
+        off = None
+        safe = True
+        if safety is not None:
+            off = measured(safety, SAFETY_FACTOR * scaled)
+            harmless = paired_gap_of(safety(None)) + TOLERATED_HARM
+            safe = off is not None and paired_gap_of(off) <= harmless
+        if safe:
+            off = measured(deviations, scaled)
         if off is None:
-            return math.inf
-        found[value] = off
-        return gap_of(off)
+            return True, math.inf
+        value = mirrored(scaled)
+        found.append(Try(setting=setting, name=name, value=value, off=off, safe=safe))
+        return found[-1].score
 
     grid = [mirrored(value) for value in grid_of(method, settings.network)]
     search(score, grid, settings.trials)
@@ -295,6 +351,11 @@ def searched(
 def gap_of(deviations: NDArray[np.float64]) -> float:
     """Return the mean size of the deviations, after averaging them over the seeds."""
     return float(np.abs(deviations.mean(0)).mean())
+
+
+def paired_gap_of(deviations: NDArray[np.float64]) -> float:
+    """Return the mean size of the deviations, so that seeds cannot cancel."""
+    return float(np.abs(deviations).mean())
 
 
 def blind(
