@@ -19,9 +19,9 @@ os.environ.setdefault("TRANSFORMERS_OFFLINE", "1")
 # Progress depends on the clock; its tests use the fixture ``progress_clock``.
 os.environ["DFL_UNLEARN_PROGRESS"] = "0"
 
-# Helpers lie beside the tests of their part, and above those of its folders.
+# Helpers for all parts lie in support/, and the others above the folders of their part.
 HERE = Path(__file__).parent
-PARTS = ("engine", "evaluation", "reporting", "unlearning")
+PARTS = ("support", "engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 
 pytest_plugins = ["small_defaults"]

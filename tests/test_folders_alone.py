@@ -6,7 +6,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 TESTS = Path(__file__).parent
-ON_THE_PATH = ("", "engine", "evaluation", "reporting", "unlearning")  # by conftest.py
+# As conftest.py sets it.
+ON_THE_PATH = ("", "support", "engine", "evaluation", "reporting", "unlearning")
 
 
 def modules_in(folder):

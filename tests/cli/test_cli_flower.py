@@ -13,8 +13,8 @@ from dfl_unlearn import cli, errors, plot, write_report
 from dfl_unlearn.flower import run_app
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.flower_app import AppView
-from tests.browser import launched, opened
-from tests.flower_apps import DIGITS, PATH_OF_FOUR, client, new_app, server
+from tests.support.browser import launched, opened
+from tests.support.flower_apps import DIGITS, PATH_OF_FOUR, client, new_app, server
 
 PROJECT = """
 [project]
@@ -30,7 +30,7 @@ default = "local"
 local.options.num-supernodes = 4
 """
 CODE = """
-from tests.flower_apps import old_app
+from tests.support.flower_apps import old_app
 print("the app's own words")
 client, server = old_app()
 """

@@ -24,7 +24,7 @@ from dfl_unlearn.data.merge_requests import coalesce
 from dfl_unlearn.data.sample_checksums import of_bytes, of_numbers, of_texts
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsafeFormatError
 from dfl_unlearn.experiment import read_experiment, to_config
-from tests.patients import PUBLIC, by_clinic, held_out_id, patients, trained_id
+from tests.support.patients import PUBLIC, by_clinic, held_out_id, patients, trained_id
 
 
 def trained(table=None, **options):

@@ -13,7 +13,7 @@ from dfl_unlearn import errors, load_topology
 from dfl_unlearn.engine.ray.health_and_shutdown import ignore_leak_warnings
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.flower import Gossip, _compat
-from tests.flower_apps import DIGITS, PATH_OF_FOUR, client, descends, started
+from tests.support.flower_apps import DIGITS, PATH_OF_FOUR, client, descends, started
 
 
 def test_peers_are_numbered_by_partition_and_every_start_is_a_new_one(caplog):

@@ -24,7 +24,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.flower.app_loading import load_app
-from tests.flower_apps import PATH_OF_FOUR, reply, server, started
+from tests.support.flower_apps import PATH_OF_FOUR, reply, server, started
 
 WHOLE = [np.full(2, 7.0), np.zeros(1), np.full(3, 7.0)]  # only the second is shared
 BY_NAME = dict(zip(("stem", "body", "head"), map(Array, WHOLE), strict=True))
@@ -167,7 +167,7 @@ def test_an_app_keeps_its_peers_after_flower_has_migrated_it(
     file = tmp_path / "pyproject.toml"
     file.write_text(PROJECT)
     (tmp_path / "migrated_app.py").write_text(
-        "from tests.flower_apps import new_app\nclient, server = new_app()"
+        "from tests.support.flower_apps import new_app\nclient, server = new_app()"
     )
     monkeypatch.syspath_prepend(tmp_path)
     _comment_out_legacy_toml_config(tmp_path)

@@ -17,7 +17,7 @@ from dfl_unlearn import PeerData, errors, load_topology
 from dfl_unlearn.flower import in_process_grid, kept, peer_clients, run_app
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
-from tests.flower_apps import (
+from tests.support.flower_apps import (
     DIGITS,
     PATH_OF_FOUR,
     client,

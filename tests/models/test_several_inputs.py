@@ -18,7 +18,7 @@ from dfl_unlearn.data.joined_peers import encode_samples
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.multi_input import SeveralInputs
-from tests.several_inputs import (
+from tests.support.several_inputs import (
     CONFIG,
     IDS,
     MASK,

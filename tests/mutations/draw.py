@@ -27,16 +27,17 @@ from _pytest.runner import runtestprotocol
 from tests.mutations import mutants
 
 ROOT = Path(__file__).resolve().parents[2]
-TESTS_OF_SOURCE = {
-    "accounting": "accounting",
-    "unlearning/certificates": "unlearning/certificates",
-    "unlearning/protocols/newton": "unlearning/newton",
-    "unlearning/protocols/one_shot": "unlearning/one_shot",
-    "unlearning/protocols/rr_du": "unlearning/rr_du",
-}
+# Below both dfl_unlearn/ and tests/.
+FOLDERS = (
+    "accounting",
+    "unlearning/certificates",
+    "unlearning/protocols/newton",
+    "unlearning/protocols/one_shot",
+    "unlearning/protocols/rr_du",
+)
 SOURCES = [
     path
-    for folder in TESTS_OF_SOURCE
+    for folder in FOLDERS
     for path in sorted((ROOT / "dfl_unlearn" / folder).rglob("*.py"))
 ]
 RECORD = ROOT / "build" / "mutation-coverage.json"
@@ -213,7 +214,7 @@ def main():
     add("--seconds", type=float, default=10, help="CPU time for each mutant's tests")
     add("--only", nargs="+", default=[""], help="texts of mutants, such as rdp.py:120")
     add("--reuse", action="store_true", help="only tests changed since the last draw")
-    folders = [str(ROOT / "tests" / folder) for folder in TESTS_OF_SOURCE.values()]
+    folders = [str(ROOT / "tests" / folder) for folder in FOLDERS]
     marks = "not slow and not chaos and not ray and not data"
     arguments = [*folders, "-m", marks, "-qq", "--tb=no", "--capture=sys"]
     return pytest.main(arguments, plugins=[Draw(parser.parse_args())])

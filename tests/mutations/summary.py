@@ -1,6 +1,8 @@
 """Print which planted bug is found by which detector, in how many of 20 seeds.
 
-Run from the repository: ``PYTHONPATH=.:tests python tests/mutations/summary.py``.
+Run from the repository:
+
+    PYTHONPATH=.:tests:tests/support python tests/mutations/summary.py
 """
 
 import sys

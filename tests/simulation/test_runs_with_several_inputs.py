@@ -25,7 +25,7 @@ from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.unlearning.methods.boundary_shrink import BoundaryShrink
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
 from dfl_unlearn.unlearning.methods.unsir import Unsir
-from tests.several_inputs import (
+from tests.support.several_inputs import (
     CONFIG,
     IDS,
     MASK,

@@ -48,7 +48,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
-from tests.several_inputs import Masked, data_of
+from tests.support.several_inputs import Masked, data_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

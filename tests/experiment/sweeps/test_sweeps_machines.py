@@ -12,6 +12,7 @@ from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment.sweeps import Sweep, process_pool, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
+SUPPORT = Path(__file__).parents[2] / "support"
 PROGRAM = """
 import sys
 sys.path.insert(0, sys.argv[2])
@@ -35,7 +36,7 @@ def test_a_program_from_a_pipe_has_workers_also_beside_a_long_folder(
     long.mkdir()
     monkeypatch.setenv("TMPDIR", str(long))
     answer = subprocess.run(
-        [sys.executable, "-", str(tmp_path / "s"), str(Path(__file__).parents[2])],
+        [sys.executable, "-", str(tmp_path / "s"), str(SUPPORT)],
         input=PROGRAM,
         capture_output=True,
         text=True,
@@ -52,9 +53,8 @@ def test_workers_import_what_the_program_does_and_not_the_working_folder(tmp_pat
     (other / "__init__.py").write_text("raise RuntimeError('another copy')")
     program = tmp_path / "program.py"
     program.write_text("if __name__ == '__main__':" + textwrap.indent(PROGRAM, " "))
-    tests = Path(__file__).parents[2]
     answer = subprocess.run(
-        [sys.executable, program, str(tmp_path / "s"), str(tests)],
+        [sys.executable, program, str(tmp_path / "s"), str(SUPPORT)],
         capture_output=True,
         text=True,
         cwd=other.parent,

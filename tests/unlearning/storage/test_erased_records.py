@@ -34,7 +34,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import read_experiment, resume_experiment, run_experiment
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
-from tests.patients import PUBLIC, by_clinic, held_out_id, patients, trained_id
+from tests.support.patients import PUBLIC, by_clinic, held_out_id, patients, trained_id
 
 
 def files_with(text, folder):

@@ -20,7 +20,7 @@ from dfl_unlearn.flower.client_calls import (
 from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.rng import RngTree
 
-DIGITS = Path(__file__).parents[1] / "experiments" / "flower_app"
+DIGITS = Path(__file__).parents[2] / "experiments" / "flower_app"
 # On a path of four where peer i adds i, by hand: after one round, and after two.
 PATH_OF_FOUR = ([1 / 3, 1, 2, 8 / 3], [8 / 9, 19 / 9, 35 / 9, 46 / 9])
 

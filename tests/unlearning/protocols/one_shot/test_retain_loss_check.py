@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.retain_loss_check import (
 )
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
-from tests.unlearning.one_shot.test_one_shot_newton import (
+from tests.unlearning.protocols.one_shot.test_one_shot_newton import (
     NAME,
     REQUESTS,
     SAMPLES,

@@ -13,7 +13,7 @@ from dfl_unlearn.models.curvature.stored.newton_step import hessian_cost_per_sam
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
-from tests.unlearning.one_shot.test_one_shot_newton import (
+from tests.unlearning.protocols.one_shot.test_one_shot_newton import (
     LOOSE,
     REQUESTS,
     SAMPLES,
