@@ -1,9 +1,9 @@
 """Score of default ``fast-retrain`` on networks with dropout or noise, and two worlds.
 
 Peers and learning rates are those of ``exact_networks.py``. For each seed, it
-prints the accuracy in percent or the mean squared error of ``retrain``, of
-``fast-retrain``, and of ``fast-retrain`` in evaluation mode. The second world has other
-samples at the forgotten peer, and must give the same bits. Needs ``DFL_UNLEARN_DATA``.
+prints the accuracy in percent or the mean squared error of ``retrain`` and of
+``fast-retrain``. The second world has other samples at the forgotten peer, and must
+give the same bits. Needs ``DFL_UNLEARN_DATA``.
 
     python benchmarks/training_mode.py                # all tasks, half an hour
     python benchmarks/training_mode.py "small denoiser"
@@ -87,12 +87,10 @@ def other_world(run):
 def compared(run):
     fast = dfl.unlearn(run, REQUEST, "fast-retrain")
     twin = dfl.unlearn(other_world(run), REQUEST, "fast-retrain")
-    earlier = dfl.FastRetrain(earlier_steps=("evaluation_mode",))
     return {
         "solver": fast.chosen["solver"],
         "retrain": score(dfl.unlearn(run, REQUEST, "retrain")),
         "fast-retrain": score(fast),
-        "in evaluation mode": score(dfl.unlearn(run, REQUEST, earlier)),
         "worlds equal": fast.state.params.equal(twin.state.params),
     }
 
