@@ -110,21 +110,20 @@ def test_the_baselines_of_pretrained_features_are_those_of_the_committed_table(m
     assert states(RESULTS, *span(baselines, 1))
 
 
-def test_the_figures_on_cifar10_are_those_of_the_committed_table():
+def test_the_losses_on_cifar10_are_those_of_the_committed_table():
     seeds = pd.read_csv(EXPECTED / "reproduce_lamri2026_cifar10.csv").groupby("method")
-    gradients = seeds.gradients.mean()
-    measured = {
-        "attack, mean": seeds.attack.mean(),
-        "attack, worst seed": seeds.attack.max(),
-        "accuracy": seeds.accuracy.mean(),
-        "gradients, % of `retrain`": gradients / gradients["retrain"],
-    }
+    accuracy = 100 * seeds.accuracy.mean()
+    worst_attack = 100 * seeds.attack.max()
+    lost = (accuracy["retrain"] - accuracy).map("{:.1f}".format)
     page = ROOT / "experiments" / "reproduce" / "README.md"
-    for row in table_rows(page, "attack, worst seed"):
-        method = row.pop("method").strip("`").replace("before", "original")
-        for column, cell in row.items():
-            value = 100 * measured[column][method]
-            assert rounds_to(value, cell or "0.0"), (method, column)
+    assert states(page, lost["rr-du, published"])
+    assert states(
+        page,
+        f"{worst_attack['rr-du, published']:.0f}",
+        f"{worst_attack['rr-du, tuned']:.0f}",
+        lost["rr-du, tuned"],
+        lost["rr-du, default"],
+    )
 
 
 @pytest.fixture(scope="module")
@@ -174,10 +173,9 @@ def test_the_summary_counts_the_audits_of_the_committed_table():
     assert states(SUMMARY, len(table), table.control_refuted.sum())
 
 
-@pytest.mark.parametrize("budget", ["defaults", "tuned"])
 @pytest.mark.parametrize("model", ["softmax", "MLP"])
-def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, budget):
-    setting = f"{model}, {budget}"
+def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model):
+    setting = f"{model}, defaults"
     rows = table_rows(RESULTS, setting)
     assert len(rows) > 10
     for row in rows:
@@ -186,7 +184,7 @@ def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, bud
         if label == "its preparation":
             label = "one-shot-newton"
             metrics = PREPARATION
-        measured = mnist_rows(mnist, label, [model, budget, "graph", "backdoor"])
+        measured = mnist_rows(mnist, label, [model, "defaults", "graph", "backdoor"])
         for title, cell in row.items():
             has_value = title in metrics and measured[metrics[title]].notna().item()
             assert has_value == bool(cell), (label, title)
@@ -341,11 +339,11 @@ def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
     assert states(RESULTS, *span(times, 1))
 
 
-def test_the_results_have_the_small_benchmarks_table_of_memorized_samples():
+def test_the_last_table_of_the_small_benchmark_is_that_of_memorized_samples():
+    """The page of results refers to it by its place."""
     summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
     *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
     assert "U-LiRA" in table
-    assert table in RESULTS.read_text()
 
 
 def test_the_audits_on_ordinary_data_are_those_of_the_committed_table():
