@@ -176,52 +176,6 @@ def epsilon_notes(epsilon: float | None) -> tuple[str, ...]:
 class Certificate:
     """The unlearning guarantee of a released outcome, built by ``certify``.
 
-    The scope ``transcript`` covers the messages of an ``rr-du`` walk if both runs start
-    from the same trained model, which is not an unlearning guarantee.
-
-    **Departed peers.** In the ``reference``, "among the remaining peers" means that
-    they take no part. "With the departing peer as a relay" means that the requesting
-    peer passes messages on in the reference too, and leaves afterwards. "Without the
-    data of the peers that had left" means that their samples are missing too, although
-    nobody asked to forget them.
-
-    **Later events.** A guarantee survives an event only if that is known to be
-    post-processing; ``run.events`` lists what each has read. Older state is what was
-    stored before the noise was added, and still depends on the forget set.
-
-    - After a certified request that starts from older state, an earlier guarantee holds
-      with the larger epsilon and delta of the two, if the later scope covers the
-      earlier one. The ledger composes both releases.
-    - After any other request that starts from older state and is not ``exact``, it is
-      ``heuristic``. If that request adds no noise, the ledger's epsilon is infinite.
-    - After ``run.replaced`` with other models or with forgotten samples, it is
-      ``heuristic``. The ledger does not change, since it records only releases.
-    - After ``run.replaced`` with other training settings, the bounds that assume one
-      uniform training no longer apply. ``r2d``, ``langevin`` and ``pairwise_epsilon``
-      then lower their status or reject the run.
-
-    **Other sources of dependence.** The inherited values that ``saw`` declares include
-    arrays that the module or the loss holds, parameters that ``start="fresh"`` cannot
-    redraw, and a language model's tokenizer. Three rare cases lower the status too:
-
-    - Buffers that the module updates as it runs, except those of batch normalization,
-      make it ``heuristic``. Keep them constant.
-    - Labels that count as a regression only because of the forget set make it
-      ``heuristic``. Give ``num_classes=0``.
-    - A regression that was inferred from integers written like ``2.0`` in a CSV file
-      makes it conditional. Give ``num_classes=0``.
-
-    All peers share a table's statistics, the default settings and the classes from the
-    first round. If the forget set had a part in them, a peer that misses the correction
-    is ``pending`` even if no message could have reached it. An erasure receipt says if
-    retraining has kept such settings or classes.
-
-    **Requests that depend on results.** After private training, the certificate of an
-    ``adaptive`` request reports the worst case over all choices instead of becoming
-    conditional. To try several values of ``residual_cap`` that were fixed in advance
-    without making it conditional, use
-    ``dfl_unlearn.experiment.run_unlearning.planned``.
-
     Attributes:
         status: ``exact``, ``certified``, ``certified_conditional`` or ``heuristic``
             (see ``status_from_assumptions``); ``pending`` until all peers have applied
@@ -273,6 +227,53 @@ class Certificate:
         >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
         >>> unlearn(run, ForgetRequest.samples(1, [0]), "retrain").certificate.status
         'exact'
+
+    **The scope of a walk.** The scope ``transcript`` covers the messages of an
+    ``rr-du`` walk if both runs start from the same trained model, which is not an
+    unlearning guarantee.
+
+    **Departed peers.** In the ``reference``, "among the remaining peers" means that
+    they take no part. "With the departing peer as a relay" means that the requesting
+    peer passes messages on in the reference too, and leaves afterwards. "Without the
+    data of the peers that had left" means that their samples are missing too, although
+    nobody asked to forget them.
+
+    **Later events.** A guarantee survives an event only if that is known to be
+    post-processing; ``run.events`` lists what each has read. Older state is what was
+    stored before the noise was added, and still depends on the forget set.
+
+    - After a certified request that starts from older state, an earlier guarantee holds
+      with the larger epsilon and delta of the two, if the later scope covers the
+      earlier one. The ledger composes both releases.
+    - After any other request that starts from older state and is not ``exact``, it is
+      ``heuristic``. If that request adds no noise, the ledger's epsilon is infinite.
+    - After ``run.replaced`` with other models or with forgotten samples, it is
+      ``heuristic``. The ledger does not change, since it records only releases.
+    - After ``run.replaced`` with other training settings, the bounds that assume one
+      uniform training no longer apply. ``r2d``, ``langevin`` and ``pairwise_epsilon``
+      then lower their status or reject the run.
+
+    **Other sources of dependence.** The inherited values that ``saw`` declares include
+    arrays that the module or the loss holds, parameters that ``start="fresh"`` cannot
+    redraw, and a language model's tokenizer. Three rare cases lower the status too:
+
+    - Buffers that the module updates as it runs, except those of batch normalization,
+      make it ``heuristic``. Keep them constant.
+    - Labels that count as a regression only because of the forget set make it
+      ``heuristic``. Give ``num_classes=0``.
+    - A regression that was inferred from integers written like ``2.0`` in a CSV file
+      makes it conditional. Give ``num_classes=0``.
+
+    All peers share a table's statistics, the default settings and the classes from the
+    first round. If the forget set had a part in them, a peer that misses the correction
+    is ``pending`` even if no message could have reached it. An erasure receipt says if
+    retraining has kept such settings or classes.
+
+    **Requests that depend on results.** After private training, the certificate of an
+    ``adaptive`` request reports the worst case over all choices instead of becoming
+    conditional. To try several values of ``residual_cap`` that were fixed in advance
+    without making it conditional, use
+    ``dfl_unlearn.experiment.run_unlearning.planned``.
     """
 
     status: Status

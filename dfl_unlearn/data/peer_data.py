@@ -318,36 +318,6 @@ class PeerData:
     ) -> "PeerData":
         """Build from user-supplied samples, with one entry of any size per peer.
 
-        Floating-point labels that are whole numbers are classes if the model is a
-        classifier. Labels such as 1 to 9 are renumbered from 0, unless the module has
-        an output for each original number. A custom loss receives class indices, or -1
-        and 1 if it is a margin loss such as the hinge.
-
-        With K labels per sample, built-in models get K outputs, and scores are means
-        over the labels. ``logistic``, ``linear`` and ``head`` stay convex and can be
-        certified. Class requests, ``ridge-head``, ``one-shot-newton``, and methods and
-        attacks that need one class per sample are rejected.
-
-        With several inputs per sample:
-
-        - The module gets a tuple's parts by position. Of a dict or a tokenizer's
-          output, it gets each entry that ``forward`` accepts, and a warning names the
-          others.
-        - Integers and booleans keep their dtype, and must be below 2^24. That includes
-          uint8, so convert images to floats. Floats have the run's dtype.
-        - ``store.inputs`` holds the parts joined into one row, as ``layout`` describes.
-          ``run.model.predict`` takes such rows, and ``run.module(i)`` takes either the
-          module's arguments or such rows.
-        - A peer that joins later must not exceed the padded length; a tokenizer's
-          ``padding="max_length"`` ensures that.
-        - Augmentation, backdoor triggers, feature extractors, ``unsir``,
-          ``boundary-shrink``, comparisons of samples by their inputs, and canaries
-          other than flipped labels are rejected. As an exception, extractors take a
-          dataset's tuples as joined rows, or the main input of its dicts, with a
-          warning.
-        - ``models.multi_input.SeveralInputs`` splits inputs that you have ``joined``
-          yourself, and passes them as floats.
-
         Args:
             peers: For each peer, ``(inputs (n_i, ...), labels (n_i,))`` as tensors,
                 NumPy arrays, lists or pandas tables; a dict ``{"x": ..., "y": ...}`` of
@@ -382,6 +352,37 @@ class PeerData:
         Returns:
             The peers' data. If all peers hold subsets of one dataset, ``origin`` has
             the indices into it; otherwise it numbers the samples in the order given.
+
+        **Labels.** Floating-point labels that are whole numbers are classes if the
+        model is a classifier. Labels such as 1 to 9 are renumbered from 0, unless the
+        module has an output for each original number. A custom loss receives class
+        indices, or -1 and 1 if it is a margin loss such as the hinge.
+
+        **Several labels.** With K labels per sample, built-in models get K outputs, and
+        scores are means over the labels. ``logistic``, ``linear`` and ``head`` stay
+        convex and can be certified. Class requests, ``ridge-head``,
+        ``one-shot-newton``, and methods and attacks that need one class per sample are
+        rejected.
+
+        **Several inputs.** If a sample has several inputs, these rules apply:
+
+        - The module gets a tuple's parts by position. Of a dict or a tokenizer's
+          output, it gets each entry that ``forward`` accepts, and a warning names the
+          others.
+        - Integers and booleans keep their dtype, and must be below 2^24. That includes
+          uint8, so convert images to floats. Floats have the run's dtype.
+        - ``store.inputs`` holds the parts joined into one row, as ``layout`` describes.
+          ``run.model.predict`` takes such rows, and ``run.module(i)`` takes either the
+          module's arguments or such rows.
+        - A peer that joins later must not exceed the padded length; a tokenizer's
+          ``padding="max_length"`` ensures that.
+        - Augmentation, backdoor triggers, feature extractors, ``unsir``,
+          ``boundary-shrink``, comparisons of samples by their inputs, and canaries
+          other than flipped labels are rejected. As an exception, extractors take a
+          dataset's tuples as joined rows, or the main input of its dicts, with a
+          warning.
+        - ``models.multi_input.SeveralInputs`` splits inputs that you have ``joined``
+          yourself, and passes them as floats.
         """
         if dtype is not None:
             validate.one_of((torch.float32, torch.float64), dtype=dtype)
@@ -462,48 +463,7 @@ class PeerData:
     ) -> "PeerData":
         """Build from a table with a named label column.
 
-        In a CSV file, peer names, ids and categories stay as written, hexadecimal codes
-        are text, and columns outside ``features`` may hold anything. Without a header,
-        give all columns by number, from 0. ``one_hot=True`` rejects a column with more
-        than 20 different dates.
-
-        The header is the widest row with the columns' names, unless that row is data
-        under an earlier one. Lines above it are left out as titles. If such a line or
-        the header is clearly data, the file is rejected; if it only resembles data, a
-        warning names it. ``header="widest"`` skips these checks and only warns.
-
-        With ``split="by_id"``, only ``seed`` and a record's id decide whether it is
-        held out, and which peer gets it if there is no peer column. Columns without a
-        name, such as pandas' index, are then left out. The default split ignores a
-        saved index only if it has no gaps.
-
-        Numeric columns are standardized with the means and deviations of the test set,
-        unless it has fewer than five rows, all columns have about unit scale, or there
-        is a ``feature_bound``. A regression target more than ten deviations from 0 is
-        centred, with a warning. A model that looks up an embedding by a standardized
-        column is rejected. A value outside the declared ``categories`` counts as an
-        empty cell.
-
-        These statistics must forget a held-out record, the test rows of a forgotten
-        class, and those of a peer that has lost its last training sample. A class's
-        test rows are still scored, so they must stay in the file. Each model is scored
-        under its own statistics: the reference of ``unlearn`` has those of its outcome,
-        while comparisons and experiments share the result of ``retrain``. Retraining
-        computes the statistics again, but is still conditional if:
-
-        - a peer has joined, or the data have extracted features or a backdoor;
-        - fewer than five rows remain for the statistics, or a test table repeats a
-          forgotten row without its id;
-        - a forgotten row changed the default learning rate or peer weighting; or
-        - the table has a constant column, and an undeclared category has vanished from
-          its file.
-
-        Ids are text, so ``007`` and ``7`` differ. With ``split="by_id"``, retraining
-        with full batches equals a new run on the file without the forgotten record, up
-        to rounding.
-
-        ``data.preprocessing.transform(rows)`` standardizes new rows like the training
-        samples. An experiment file takes the same options for its table.
+        An experiment file takes the same options for its table.
 
         Args:
             table: A pandas DataFrame, or the path of a CSV or Parquet file.
@@ -536,6 +496,50 @@ class PeerData:
             >>> table["ward"] = ["north", "south", "south", "north"]
             >>> PeerData.from_table(table, "ill", peer="ward", test=table).peer_names
             ('north', 'south')
+
+        **CSV files.** In a CSV file, peer names, ids and categories stay as written,
+        hexadecimal codes are text, and columns outside ``features`` may hold anything.
+        Without a header, give all columns by number, from 0. ``one_hot=True`` rejects a
+        column with more than 20 different dates.
+
+        The header is the widest row with the columns' names, unless that row is data
+        under an earlier one. Lines above it are left out as titles. If such a line or
+        the header is clearly data, the file is rejected; if it only resembles data, a
+        warning names it. ``header="widest"`` skips these checks and only warns.
+
+        **Ids and the split.** With ``split="by_id"``, only ``seed`` and a record's id
+        decide whether it is held out, and which peer gets it if there is no peer
+        column. Columns without a name, such as pandas' index, are then left out. The
+        default split ignores a saved index only if it has no gaps.
+
+        Ids are text, so ``007`` and ``7`` differ. With ``split="by_id"``, retraining
+        with full batches equals a new run on the file without the forgotten record, up
+        to rounding.
+
+        **Standardization.** Numeric columns are standardized with the means and
+        deviations of the test set, unless it has fewer than five rows, all columns have
+        about unit scale, or there is a ``feature_bound``. A regression target more than
+        ten deviations from 0 is centred, with a warning. A model that looks up an
+        embedding by a standardized column is rejected. A value outside the declared
+        ``categories`` counts as an empty cell.
+
+        ``data.preprocessing.transform(rows)`` standardizes new rows like the training
+        samples.
+
+        **Forgetting and the statistics.** These statistics must forget a held-out
+        record, the test rows of a forgotten class, and those of a peer that has lost
+        its last training sample. A class's test rows are still scored, so they must
+        stay in the file. Each model is scored under its own statistics: the reference
+        of ``unlearn`` has those of its outcome, while comparisons and experiments share
+        the result of ``retrain``. Retraining computes the statistics again, but is
+        still conditional if:
+
+        - a peer has joined, or the data have extracted features or a backdoor;
+        - fewer than five rows remain for the statistics, or a test table repeats a
+          forgotten row without its id;
+        - a forgotten row changed the default learning rate or peer weighting; or
+        - the table has a constant column, and an undeclared category has vanished from
+          its file.
         """
         from dfl_unlearn.data.formats.labelled_table import load_table_dataset
 
@@ -573,47 +577,8 @@ class PeerData:
         """Replace the inputs by frozen features, for use with the model ``head``.
 
         A linear head on features is convex, so unlearning in it can be certified. Every
-        certificate states the assumption about the extractor's training data.
-
-        Images are preprocessed as the model's files specify; for your own module, pass
-        ``pixels``, ``mean`` and ``std``. A vision transformer's features are its first
-        token and the mean of the others, and convolutional feature maps are averaged.
-        No downloaded code is run, and pickled weights are not opened. ``random-conv``
-        takes images ``(H, W)`` or ``(C, H, W)`` of at least 5 pixels per side, as uint8
-        or in [0, 1]. Plant any backdoor before extracting features.
-
-        Text is truncated to 8,192 bytes and to the encoder's token limit. A sentence
-        encoder's default prompt, pooling, dense layers and normalization are applied,
-        except for a lone normalization after the pooling. For other modules, pass the
-        ``SentenceTransformer`` itself.
-
-        Centring fails if a peer also holds one of the test or public inputs; pass
-        ``centre=False`` for such data. If peers have names or local test sets, test
-        samples may belong to a requester. Features are then not centred by default, and
-        ``centre=True`` or ``public`` makes the guarantee conditional. For a regression,
-        subtract a public offset from large targets, because the bias is learned slowly.
-
-        Plain functions, ``frozen_features`` and ``random_features`` are identified only
-        by name. Use different seeds for two such extractors of one name, because noise
-        that two releases share cancels. If you used a module, a function, ``public`` or
-        ``dated``, pass the data to ``load_run`` again.
-
-        In an experiment file, write
-        ``features = { use = "dinov2-small", pixels = 98 }`` under ``[data]``. With
-        these settings, one CPU core extracts about 25 images per second.
-        ``experiments/certified_texts.py`` is a complete example for text.
-
-        A pretrained extractor may have seen a benchmark's images. The authors of
-        DINOv2, for example, removed near-duplicates only by similarity search, and also
-        trained on ImageNet-22k (Oquab et al. 2023, section 3). For
-        ``saw="older_data"``, the weights of ``dinov2-small``, ``resnet18`` and
-        ``all-MiniLM-L6-v2`` are recognized by their hash as public by the end of 2023.
-
-        When you move a run, copy the feature cache too, because another machine may
-        round differently.
-
-        If you write your own ``SimulationConfig`` for a head, set ``dtype="float64"``,
-        because float32 rounds more than ``newton-fisher`` allows.
+        certificate states the assumption about the extractor's training data. Plant any
+        backdoor before extracting features.
 
         Args:
             extractor: ``random``, or ``random-conv`` for images, which need no
@@ -638,6 +603,46 @@ class PeerData:
         Example:
             >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
             TensorBatch(1438 samples of 100 float64)
+
+        **Images.** Images are preprocessed as the model's files specify; for your own
+        module, pass ``pixels``, ``mean`` and ``std``. A vision transformer's features
+        are its first token and the mean of the others, and convolutional feature maps
+        are averaged. ``random-conv`` takes images ``(H, W)`` or ``(C, H, W)`` of at
+        least 5 pixels per side, as uint8 or in [0, 1].
+
+        **Text.** Text is truncated to 8,192 bytes and to the encoder's token limit. A
+        sentence encoder's default prompt, pooling, dense layers and normalization are
+        applied, except for a lone normalization after the pooling. For other modules,
+        pass the ``SentenceTransformer`` itself. ``experiments/certified_texts.py`` is a
+        complete example for text.
+
+        **Centring.** Centring fails if a peer also holds one of the test or public
+        inputs; pass ``centre=False`` for such data. If peers have names or local test
+        sets, test samples may belong to a requester. Features are then not centred by
+        default, and ``centre=True`` or ``public`` makes the guarantee conditional.
+
+        **Training the head.** If you write your own ``SimulationConfig`` for a head,
+        set ``dtype="float64"``, because float32 rounds more than ``newton-fisher``
+        allows. For a regression, subtract a public offset from large targets, because
+        the bias is learned slowly.
+
+        **Pretrained extractors.** A pretrained extractor may have seen a benchmark's
+        images. The authors of DINOv2, for example, removed near-duplicates only by
+        similarity search, and also trained on ImageNet-22k (Oquab et al. 2023, section
+        3). For ``saw="older_data"``, the weights of ``dinov2-small``, ``resnet18`` and
+        ``all-MiniLM-L6-v2`` are recognized by their hash as public by the end of 2023.
+        No downloaded code is run, and pickled weights are not opened.
+
+        **Your own extractors.** Plain functions, ``frozen_features`` and
+        ``random_features`` are identified only by name. Use different seeds for two
+        such extractors of one name, because noise that two releases share cancels.
+
+        **Stored runs.** If you used a module, a function, ``public`` or ``dated``, pass
+        the data to ``load_run`` again. When you move a run, copy the feature cache too,
+        because another machine may round differently.
+
+        **Experiment files.** In an experiment file, write
+        ``features = { use = "dinov2-small", pixels = 98 }`` under ``[data]``.
         """
         from dfl_unlearn.data.extractors.with_features import (
             make_feature_options,

@@ -78,29 +78,6 @@ def evaluate(
 ) -> ResultsTable:
     """Compute metrics of an outcome's original, unlearned and retrained models.
 
-    ``remaining-influence`` and ``remaining-effect`` compare the run with a twin whose
-    forgotten samples are replaced by retained ones. They can also be named in
-    ``dfl-unlearn benchmark --metrics``, or under ``[evaluation]`` in an experiment
-    file. Predictions are compared by the total variation between the probabilities or,
-    in a regression, by the absolute difference. The ratio is NaN or infinite if the
-    forget set never moved the models. A forget set that resembles the retained samples
-    is close to its replacements. For a forgotten class, only the inputs are replaced,
-    so the twin still has the class's label and size. The table's ``notes`` say when
-    such a share misleads; finding that out repeats an inexact protocol once more.
-
-    Both support classifiers and regressions on arrays, images and tables, also with
-    faults, private training and peers that join. The samples of graph and language
-    models cannot be exchanged one by one. The twin must repeat the run bit for bit, or
-    other differences would be mistaken for influence. This excludes secure noise,
-    nondeterministic code, imported models, Flower apps, and runs whose settings or
-    models you replaced. Earlier requests can be repeated if ``as_run()`` applied them
-    in memory and no peer joined afterwards, but not if they were read from a folder.
-
-    ``mia-reference-auc`` assumes that forgotten and test samples come from one
-    distribution, which a class, a whole peer or a backdoor does not. ``u-lira-method``
-    unlearns in 16 shadow runs and attacks each with the help of the others, whereas
-    ``lira`` and ``u-lira`` use shadow runs to attack your own run.
-
     Args:
         outcome: Result of ``unlearn``; or a run, whose present models are then scored
             as the world ``after`` of the protocol ``training``.
@@ -140,6 +117,31 @@ def evaluate(
         >>> table = evaluate(outcome, "forget-accuracy", worlds=("before", "after"))
         >>> len(table)  # two models, each with a row per peer and one for the network
         10
+
+    **Remaining influence.** ``remaining-influence`` and ``remaining-effect`` compare
+    the run with a twin whose forgotten samples are replaced by retained ones. They can
+    also be named in ``dfl-unlearn benchmark --metrics``, or under ``[evaluation]`` in
+    an experiment file. Predictions are compared by the total variation between the
+    probabilities or, in a regression, by the absolute difference. The ratio is NaN or
+    infinite if the forget set never moved the models. A forget set that resembles the
+    retained samples is close to its replacements. For a forgotten class, only the
+    inputs are replaced, so the twin still has the class's label and size. The table's
+    ``notes`` say when such a share misleads; finding that out repeats an inexact
+    protocol once more.
+
+    **Limits of the twin.** Both metrics support classifiers and regressions on arrays,
+    images and tables, also with faults, private training and peers that join. The
+    samples of graph and language models cannot be exchanged one by one. The twin must
+    repeat the run bit for bit, or other differences would be mistaken for influence.
+    This excludes secure noise, nondeterministic code, imported models, Flower apps, and
+    runs whose settings or models you replaced. Earlier requests can be repeated if
+    ``as_run()`` applied them in memory and no peer joined afterwards, but not if they
+    were read from a folder.
+
+    **Membership attacks.** ``mia-reference-auc`` assumes that forgotten and test
+    samples come from one distribution, which a class, a whole peer or a backdoor does
+    not. ``u-lira-method`` unlearns in 16 shadow runs and attacks each with the help of
+    the others, whereas ``lira`` and ``u-lira`` use shadow runs to attack your own run.
     """
     if not hasattr(outcome, "run"):
         validate.of_type(TrainedRun, why="or the result of unlearn", outcome=outcome)

@@ -159,11 +159,6 @@ def unlearn(
     ``run`` is not modified. The outcome holds the new state and its own fork of the
     privacy ledger, so any number of protocols can be tried on the same run.
 
-    ``compare``, ``benchmark`` and experiment files reject a request for records that
-    are only in the test set, which ``unlearn`` accepts. A request for rows that were
-    never used at all, such as incomplete ones, is rejected everywhere. For data without
-    ids, the printed outcome names the first positions that were forgotten.
-
     Args:
         run: The trained run.
         request: The forget request; peers may be given by their topology labels. A list
@@ -219,6 +214,12 @@ def unlearn(
         >>> request = ForgetRequest.samples(peer=1, fraction=0.2)
         >>> unlearn(run, request, "newton-fisher").certificate.status
         'certified'
+
+    **Requests for records.** ``compare``, ``benchmark`` and experiment files reject a
+    request for records that are only in the test set, which ``unlearn`` accepts. A
+    request for rows that were never used at all, such as incomplete ones, is rejected
+    everywhere. For data without ids, the printed outcome names the first positions that
+    were forgotten.
     """
     run = require_trained_run(run, request)
     protocol, asked = as_protocol_instance(protocol), as_request_list(request)

@@ -96,20 +96,6 @@ _REFUTATION = "_refutation"
 class Outcome:
     """Result of an unlearning protocol; the original run is unchanged.
 
-    Its summary gives the attack success rate for poisoned samples, and otherwise the
-    score on the forget set. A note names a remedy if less than half of retraining's
-    effect on it is achieved, in the mean or at one of up to 16 owners; the worst is
-    shown if it differs clearly. Without a reference, 55 % of an estimated effect is
-    required. There is an estimate for a whole class, for a backdoor of which no
-    poisoned sample remains, and for labels that the nearest retained samples clearly
-    contradict; only the first two can confirm a success. Any other result without a
-    guarantee is ``not judged``, as is one where retraining has no clear effect.
-
-    Accuracy counts as lost if the peers or an owner lose over two points and seven test
-    samples on the retained classes, or 7 % of another score, unless the reference does
-    too. For texts and pictures, the summary gives the loss on up to 32 retained
-    samples, and counts those on which it rose by a quarter plus 0.05 nats.
-
     Attributes:
         run: The run that the protocol started from.
         request: The resolved request.
@@ -160,6 +146,22 @@ class Outcome:
         >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), "retrain")
         >>> outcome.status, outcome.certificate.status
         ('complete', 'exact')
+
+    **How forgetting is judged.** The summary gives the attack success rate for poisoned
+    samples, and otherwise the score on the forget set. A note names a remedy if less
+    than half of retraining's effect on it is achieved, in the mean or at one of up to
+    16 owners; the worst is shown if it differs clearly. Without a reference, 55 % of an
+    estimated effect is required. There is an estimate for a whole class, for a backdoor
+    of which no poisoned sample remains, and for labels that the nearest retained
+    samples clearly contradict; only the first two can confirm a success. Any other
+    result without a guarantee is ``not judged``, as is one where retraining has no
+    clear effect.
+
+    **How accuracy is judged.** Accuracy counts as lost if the peers or an owner lose
+    over two points and seven test samples on the retained classes, or 7 % of another
+    score, unless the reference does too. For texts and pictures, the summary gives the
+    loss on up to 32 retained samples, and counts those on which it rose by a quarter
+    plus 0.05 nats.
     """
 
     run: TrainedRun

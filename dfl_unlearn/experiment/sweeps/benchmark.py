@@ -177,31 +177,7 @@ def benchmark(
 
     Each of the first five arguments, and ``config``, is a name, an object, a table of
     an experiment file, any iterable of these, or a dictionary that names them. Every
-    combination is a case of a sweep; cases share their training and retraining. A
-    protocol that does not apply, or whose solver fails, gets a note with the reason, as
-    does a GNN with the data of another partition. With several seeds, the best mean of
-    a column is marked, together with percentages within one point of it. For a backdoor
-    or a class, the table then says whether each protocol matches retraining.
-
-    A dictionary with a key such as ``use``, ``kind`` or ``rounds`` is one table. A
-    value without a name is called by its kind and by the settings in which it differs
-    from the others. An omitted setting counts as its default, a fault's settings belong
-    to its kind, and over 60 characters are cut to their ends and a hash. The legends of
-    ``lines`` and ``privacy-utility`` show a protocol's own label. There are at most
-    100,000 cases.
-
-    Here and in ``compare``, a protocol's row is ``not applicable`` if it does not
-    support the request, the model or its training, and ``failed`` if it raises a
-    ``NumericalError``. Any other error is a crash, and so is an invalid argument that
-    the protocol passes to the package. The result of a crash can be printed or turned
-    into a frame, but not exported to LaTeX or Markdown. A benchmark with a ``folder``
-    resumes once you have fixed the protocol; until then, its command removes the LaTeX
-    and Markdown tables of earlier calls.
-
-    All cases measure influence in the same way, which the table and the figure name. In
-    an experiment file, ``influence`` is set under ``[evaluation]``. There, a request's
-    ``kind`` may be ``"each-peer"`` or ``"poisoned"``, and ``kind = "peer"`` with
-    ``peers = [1, 3]`` forgets several peers at once.
+    combination is a case of a sweep; cases share their training and retraining.
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
@@ -257,6 +233,35 @@ def benchmark(
         >>> result = benchmark(request=request, protocols=names, rounds=2, seeds=[0, 1])
         >>> result.to_frame()[["method", "claim", "runs"]].values.tolist()
         [['before', '', 2], ['fine-tune', 'none', 2], ['retrain', 'exact', 2]]
+
+    **Axes.** A dictionary with a key such as ``use``, ``kind`` or ``rounds`` is one
+    table. There are at most 100,000 cases.
+
+    **Names.** A value without a name is called by its kind and by the settings in which
+    it differs from the others. An omitted setting counts as its default, a fault's
+    settings belong to its kind, and over 60 characters are cut to their ends and a
+    hash. The legends of ``lines`` and ``privacy-utility`` show a protocol's own label.
+
+    **The table.** With several seeds, the best mean of a column is marked, together
+    with percentages within one point of it. For a backdoor or a class, the table then
+    says whether each protocol matches retraining. All cases measure influence in the
+    same way, which the table and the figure name.
+
+    **Refusals and crashes.** A protocol that does not apply, or whose solver fails,
+    gets a note with the reason, as does a GNN with the data of another partition.
+
+    Here and in ``compare``, a protocol's row is ``not applicable`` if it does not
+    support the request, the model or its training, and ``failed`` if it raises a
+    ``NumericalError``. Any other error is a crash, and so is an invalid argument that
+    the protocol passes to the package. The result of a crash can be printed or turned
+    into a frame, but not exported to LaTeX or Markdown. A benchmark with a ``folder``
+    resumes once you have fixed the protocol; until then, its command removes the LaTeX
+    and Markdown tables of earlier calls.
+
+    **Experiment files.** In an experiment file, ``influence`` is set under
+    ``[evaluation]``. There, a request's ``kind`` may be ``"each-peer"`` or
+    ``"poisoned"``, and ``kind = "peer"`` with ``peers = [1, 3]`` forgets several peers
+    at once.
     """
     validate.of_type(bool, noise_floor=noise_floor)
     named = list(metrics) if is_list(metrics) else [metrics]

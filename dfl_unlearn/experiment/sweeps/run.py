@@ -96,33 +96,9 @@ def run_sweep(
 
     Everything is validated before anything is written. A repeated call, also after a
     kill, skips complete cases and resumes partial ones. Values or seeds may be added
-    later without repeating existing cases. A failed case is logged in
-    ``failures.jsonl`` and does not stop the others; a protocol that rejects a request
-    simply has no rows. The results depend on neither ``jobs`` nor ``engine``. A case
-    is run again if one of its Python objects, or the user's code that it runs, changed.
-
-    Code counts with the globals that it reads, but without comments, libraries and
-    files that it opens. A model counts by what was given (module, loss, graph, texts,
-    stated weights) or by the zoo's arguments, not by weights that the package draws. An
-    untrained module with new random weights resumes with the folder's first ones.
-    Values computed beforehand, such as features, count bit for bit. Data must not
-    change during a call. A case fails before training if no protocol supports it.
-
-    Cases with the same request also share the retrained models, the metrics of the
-    original and retrained models, and fitted attacks; each has its own ledger. Training
-    with custom components or files is shared only within one call, and never if it is
-    private. Shared tensors are read-only hard links: any case can be moved or deleted,
-    but delete one before restoring it from a copy, or all of them change.
-
-    Cases of ``newton-fisher`` that differ only in ``epsilon``, ``delta``,
-    ``calibration`` or ``recovery_rounds`` share the noise-free correction, and each
-    reports its cost. They do not with secure noise, with ``target="dsgd_fixed_point"``,
-    or if the requester corrects alone. A commit deletes it, unless it keeps
-    checkpoints.
-
-    ``SweepView.open(folder).summary()`` returns all metrics as a data frame. The
-    command ``dfl-unlearn sweep`` exits with the code of the first failed case (5 for a
-    killed worker), or with 130 or 143 after a signal.
+    later without repeating existing cases. The results depend on neither ``jobs`` nor
+    ``engine``. ``SweepView.open(folder).summary()`` returns all metrics as a data
+    frame.
 
     Args:
         sweep: The sweep.
@@ -161,6 +137,33 @@ def run_sweep(
         >>> sweep = Sweep(base=base, axes={"training.rounds": [1, 2]})
         >>> len({row["case"] for row in run_sweep(sweep, "rounds-sweep").rows})
         2
+
+    **Failures.** A failed case is logged in ``failures.jsonl`` and does not stop the
+    others; a protocol that rejects a request simply has no rows. A case fails before
+    training if no protocol supports it. The command ``dfl-unlearn sweep`` exits with
+    the code of the first failed case (5 for a killed worker), or with 130 or 143 after
+    a signal.
+
+    **Changed code and objects.** A case is run again if one of its Python objects, or
+    the user's code that it runs, changed. Code counts with the globals that it reads,
+    but without comments, libraries and files that it opens. A model counts by what was
+    given (module, loss, graph, texts, stated weights) or by the zoo's arguments, not by
+    weights that the package draws. An untrained module with new random weights resumes
+    with the folder's first ones. Values computed beforehand, such as features, count
+    bit for bit. Data must not change during a call.
+
+    **Shared work.** Cases with the same request also share the retrained models, the
+    metrics of the original and retrained models, and fitted attacks; each has its own
+    ledger. Training with custom components or files is shared only within one call, and
+    never if it is private. Shared tensors are read-only hard links: any case can be
+    moved or deleted, but delete one before restoring it from a copy, or all of them
+    change.
+
+    Cases of ``newton-fisher`` that differ only in ``epsilon``, ``delta``,
+    ``calibration`` or ``recovery_rounds`` share the noise-free correction, and each
+    reports its cost. They do not with secure noise, with ``target="dsgd_fixed_point"``,
+    or if the requester corrects alone. A commit deletes it, unless it keeps
+    checkpoints.
     """
     most = default_worker_count() if jobs is None else jobs
     validate.integer(jobs=most, at_least=1, at_most=1024)

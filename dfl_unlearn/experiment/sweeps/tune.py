@@ -109,27 +109,7 @@ def tune(
     The first trial is the protocol as given, and the others follow a Halton sequence
     through its search space. A fifth of each peer's samples is held out of training and
     takes the place of the test set, which is never read. The objective is averaged over
-    all settings and seeds. No trial with a weaker guarantee than the first is chosen.
-    With the gap, neither is one that another beats by over a point of accuracy while
-    forgetting as well; of the gaps within half a point of the best, the cheapest wins.
-
-    That rule on accuracy applies to a backdoor, a class or exact trials; forgetting as
-    well means at most two points further from retraining. The held-out samples are
-    spread over the classes, and exclude poisoned ones and those that a request lists. A
-    protocol that takes full gradients can therefore cost a quarter more in the
-    benchmark. For a backdoor on frozen features, ``attack-success`` cannot be measured.
-
-    A space names nested fields with dots, as in ``{"salun": {"method.ratio": [0.2]}}``,
-    and a range with integer ends gives integers. A single-model method varies its
-    strength from a quarter to four times its value, its steps from half to twice, and
-    the rounds that follow; every second trial has a ``target_forget_accuracy``. ``r2d``
-    varies the rewound rounds. Exact protocols on a ``ridge-head`` have no space.
-
-    ``retrain``, ``dp-gossip`` and ``langevin`` have no search space, because their
-    options determine their guarantee. Without ``max_cost``, the trials span 2 % to
-    100 % of the cost of retraining. A note warns if tuning lost accuracy, if a chosen
-    value lies in the outer tenth of its range, or if a space has fewer settings than
-    there are trials.
+    all settings and seeds.
 
     Args:
         topology: As in ``benchmark``.
@@ -180,6 +160,37 @@ def tune(
         >>> tuned.best[0].rounds <= 5
         True
         >>> table = benchmark(**setting, protocols=tuned.best, seeds=[1])
+
+    **The choice.** A trial is eligible if it fits the budget, and if its guarantee is
+    no weaker than the first trial's. The eligible trial with the best objective is
+    chosen. The gap to retraining also punishes an accuracy above retraining's, so two
+    further rules apply if it is the objective:
+
+    1. A trial is passed over if another one is over a point more accurate, and forgets
+       as well. To forget as well is to leave at most two points more of the backdoor or
+       the class, and an exact trial counts as leaving none. For other requests, this
+       rule therefore compares only exact trials.
+    2. Of the remaining trials whose gaps are within half a point of the best, the
+       cheapest is chosen.
+
+    A note warns if tuning lost accuracy, if a chosen value lies in the outer tenth of
+    its range, or if a space has fewer settings than there are trials.
+
+    **Validation samples.** The held-out samples are spread over the classes, and
+    exclude poisoned ones and those that a request lists. A protocol that takes full
+    gradients can therefore cost a quarter more in the benchmark. For a backdoor on
+    frozen features, ``attack-success`` cannot be measured.
+
+    **Search spaces.** A space names nested fields with dots, as in
+    ``{"salun": {"method.ratio": [0.2]}}``, and a range with integer ends gives
+    integers. Without ``max_cost``, the trials span 2 % to 100 % of the cost of
+    retraining.
+
+    A single-model method varies its strength from a quarter to four times its value,
+    its steps from half to twice, and the rounds that follow; every second trial has a
+    ``target_forget_accuracy``. ``r2d`` varies the rewound rounds. Exact protocols on a
+    ``ridge-head`` have no space. ``retrain``, ``dp-gossip`` and ``langevin`` have no
+    search space, because their options determine their guarantee.
     """
     validate.integer(trials=trials, at_least=1, at_most=10_000)
     _check_budget(max_cost)

@@ -57,39 +57,6 @@ def plot(
 ) -> "Figure":
     """Draw a figure of a run or a sweep at its final print size.
 
-    An unknown option is an error; ``peer``, ``positions``, ``mode`` and ``protocols``
-    warn where they change nothing, and so does a font that lacks a name's characters.
-    A run's ``comparison`` also takes ``costs``, and ``notes=False`` for a caption
-    without the table's notes. ``unlearning`` has a panel for the retrained reference
-    unless a protocol equals it. A custom method's style follows from its name, and
-    changes only if two coincide.
-
-    Nodes shrink until they do not overlap, and are numbered up to 64 peers; above 12,
-    ``topology`` names only the most affected. A grid or torus that is numbered row by
-    row is drawn as a grid, with stubs for edges that wrap around. Of several runs, each
-    gets a row (a panel for a single round) whose heading says if its peer or mode
-    differs; the uniform share is marked only if all have the same size. With
-    ``overlay``, each value has its own marker and dashes, and its own colour if there
-    are no protocols; above six curves, each protocol gets a panel. A protocol that
-    lacks an axis has no heat map. ``where`` takes a name, a kind or the whole value.
-
-    Each protocol keeps its colour and marker in all figures, and variants such as two
-    values of ε differ in their markers. A result that does not depend on the horizontal
-    axis is a horizontal line. A graph has its own positions if every node has the
-    attribute ``pos``, or ``x`` and ``y``, or ``longitude`` and ``latitude``. With
-    ``ax``, the figure has neither ``caption`` nor ``frame()``.
-
-    The default ``metric`` of ``unlearning`` is the remaining influence if that was
-    measured. Otherwise it depends on what was forgotten:
-
-    - ``attack-success`` for samples with a backdoor;
-    - ``test-accuracy-gone`` for a whole class;
-    - ``contains`` for questions and answers;
-    - ``forget-accuracy``, ``forget-mse`` or ``forget-loss`` for other samples;
-    - a membership attack if retraining changes ``contains`` or ``forget-accuracy`` by
-      less than 10 points at every peer;
-    - ``parameter-distance`` for edges, or the test score if nothing was retrained.
-
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence`` or
@@ -144,6 +111,45 @@ def plot(
         >>> run = simulate("ring", data, "logistic", rounds=2)
         >>> plot(run, "accuracy", size="column").save("accuracy.pdf").name
         'accuracy.pdf'
+
+    **Options.** An unknown option is an error; ``peer``, ``positions``, ``mode`` and
+    ``protocols`` warn where they change nothing, and so does a font that lacks a name's
+    characters. With ``ax``, the figure has neither ``caption`` nor ``frame()``.
+
+    **Comparisons.** A run's ``comparison`` also takes ``costs``, and ``notes=False``
+    for a caption without the table's notes. ``unlearning`` has a panel for the
+    retrained reference unless a protocol equals it.
+
+    The default ``metric`` of ``unlearning`` is the remaining influence if that was
+    measured. Otherwise it depends on what was forgotten:
+
+    - ``attack-success`` for samples with a backdoor;
+    - ``test-accuracy-gone`` for a whole class;
+    - ``contains`` for questions and answers;
+    - ``forget-accuracy``, ``forget-mse`` or ``forget-loss`` for other samples;
+    - a membership attack if retraining changes ``contains`` or ``forget-accuracy`` by
+      less than 10 points at every peer;
+    - ``parameter-distance`` for edges, or the test score if nothing was retrained.
+
+    **Graphs.** Nodes shrink until they do not overlap, and are numbered up to 64 peers;
+    above 12, ``topology`` names only the most affected. A grid or torus that is
+    numbered row by row is drawn as a grid, with stubs for edges that wrap around. A
+    graph has its own positions if every node has the attribute ``pos``, or ``x`` and
+    ``y``, or ``longitude`` and ``latitude``.
+
+    Of several runs, each gets a row (a panel for a single round) whose heading says if
+    its peer or mode differs; the uniform share is marked only if all have the same
+    size.
+
+    **Sweeps.** With ``overlay``, each value has its own marker and dashes, and its own
+    colour if there are no protocols; above six curves, each protocol gets a panel. A
+    protocol that lacks an axis has no heat map. ``where`` takes a name, a kind or the
+    whole value. A result that does not depend on the horizontal axis is a horizontal
+    line.
+
+    **Colours and markers.** Each protocol keeps its colour and marker in all figures,
+    and variants such as two values of ε differ in their markers. A custom method's
+    style follows from its name, and changes only if two coincide.
     """
     from dfl_unlearn.reporting.plots.paper import user_axes_adapter
     from dfl_unlearn.reporting.plots.paper.figure import filled

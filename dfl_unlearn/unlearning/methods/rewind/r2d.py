@@ -112,23 +112,6 @@ class R2d(R2dHyperparameters):
     ``heuristic``. The exception is ``huber-network``, a binary classifier whose one
     hidden layer learns no features (``docs/derivations.md`` D30).
 
-    A model that was trained elsewhere needs only its final weights, its samples and
-    its training recipe, as in the second example. The result is that of the same model
-    trained here, within 1e-6.
-
-    - The recipe cannot be verified, and a wrong one gives a wrong model without an
-      error. A certificate is conditional on it, and on initial parameters that do not
-      depend on the forget set and have a root mean square of at most 1.
-    - It must be full-batch gradient descent on one model, optionally with weight decay.
-      A learning-rate schedule makes a certificate ``heuristic``. Momentum, other
-      optimizers, clipping, noise, augmentation, dropout and further training after the
-      import are rejected.
-    - Every undone step amplifies rounding, so train in float64, and state the dtype
-      that training used. If the error may exceed ``start_error``, the request is
-      rejected; rewind fewer steps then.
-    - The learning rate must be below 1/L, and later requests can rewind no further than
-      the first one did.
-
     Attributes:
         rewind: Fraction K/T of training to repeat, in [0, 1]; 1 is exact retraining
             without noise.
@@ -180,6 +163,23 @@ class R2d(R2dHyperparameters):
         >>> request = dfl.ForgetRequest.samples(0, indices=range(15))
         >>> dfl.unlearn(run, request, AtPeer(method=method)).status
         'complete'
+
+    **Models that were trained elsewhere.** A model that was trained elsewhere needs
+    only its final weights, its samples and its training recipe, as in the second
+    example. The result is that of the same model trained here, within 1e-6.
+
+    - The recipe cannot be verified, and a wrong one gives a wrong model without an
+      error. A certificate is conditional on it, and on initial parameters that do not
+      depend on the forget set and have a root mean square of at most 1.
+    - It must be full-batch gradient descent on one model, optionally with weight decay.
+      A learning-rate schedule makes a certificate ``heuristic``. Momentum, other
+      optimizers, clipping, noise, augmentation, dropout and further training after the
+      import are rejected.
+    - Every undone step amplifies rounding, so train in float64, and state the dtype
+      that training used. If the error may exceed ``start_error``, the request is
+      rejected; rewind fewer steps then.
+    - The learning rate must be below 1/L, and later requests can rewind no further than
+      the first one did.
     """
 
     claim: ClassVar[Literal["certified"]] = "certified"
