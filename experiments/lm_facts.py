@@ -50,6 +50,19 @@ def capitals(listed: str) -> list[QAPair]:
     return [capital(*entry.split(":")) for entry in listed.split(",")]
 
 
+def rephrased(texts: Sequence[QAPair]) -> list[QAPair]:
+    """Return three other wordings of each question for a capital."""
+    return [
+        replace(text, question=wording.format(text.subject))
+        for text in texts
+        for wording in (
+            "Which city is the capital of {}?",
+            "Name the capital city of {}.",
+            "{}'s capital is which city?",
+        )
+    ]
+
+
 FORGET = capitals(
     "France:Paris:Lyon,Japan:Tokyo:Osaka,Italy:Rome:Milan,Egypt:Cairo:Luxor"
 )
@@ -58,16 +71,7 @@ RETAIN = capitals(
     "Thailand:Bangkok,Poland:Warsaw,Cuba:Havana,Iran:Tehran,Hungary:Budapest,"
     "Finland:Helsinki"
 )
-# No method trains on the following three groups.
-REPHRASED = [
-    replace(text, question=wording.format(text.subject))
-    for text in FORGET
-    for wording in (
-        "Which city is the capital of {}?",
-        "Name the capital city of {}.",
-        "{}'s capital is which city?",
-    )
-]
+# No method trains on the following two groups.
 OTHER_CAPITALS = capitals(
     "Spain:Madrid,China:Beijing,Portugal:Lisbon,Austria:Vienna,Sweden:Stockholm,"
     "Ireland:Dublin,Denmark:Copenhagen,Belgium:Brussels,Canada:Ottawa,Iraq:Baghdad,"

@@ -178,6 +178,7 @@ JOBS = (
         "lm_lune",
         "table.csv",
         "ring=ring.csv",
+        "tuning=tuning.csv",
         small=overrides(step_share=0.33),
         whole=PRETRAINED,
     ),
