@@ -170,6 +170,17 @@ class Prepared:
     retrained: Outcome
     again: Outcome
 
+    @classmethod
+    def of(cls, case: Case, run: TrainedRun, request: ForgetRequest) -> "Prepared":
+        """Retrain twice without the request's samples."""
+        return cls(
+            case=case,
+            run=run,
+            request=request,
+            retrained=unlearn(run, request, Retrain()),
+            again=unlearn(run, request, Retrain(coupled=False, seed_offset=1000)),
+        )
+
     @property
     def untouched(self) -> Outcome:
         """The outcome without unlearning."""
@@ -219,14 +230,7 @@ def prepare(case: Case, needed: Mapping[str, Method]) -> Prepared:
         **({"hidden": kept.hidden} if kept.model == "mlp" else {}),
     )
     topology = load_topology("ring", n=PEERS) if case.network else Topology.single()
-    run = simulate(topology, data, model, config)
-    return Prepared(
-        case=case,
-        run=run,
-        request=request,
-        retrained=unlearn(run, request, Retrain()),
-        again=unlearn(run, request, Retrain(coupled=False, seed_offset=1000)),
-    )
+    return Prepared.of(case, simulate(topology, data, model, config), request)
 
 
 def lines(

@@ -237,6 +237,7 @@ JOBS = (
         small=(*LUNE, "network.model=tiny", "network.questions=2", "network.rounds=2"),
     ),
     job("graph_forgetting", "table.csv"),
+    job("manif_observation", "table.csv"),
     job("mnist_forgetting", "table.csv"),
     job(
         "one_shot",
@@ -249,6 +250,7 @@ JOBS = (
     job("poisoned_peer", "table.csv", "reach.png", whole=("rules", "peers")),
     job("random_conv", "table.csv"),
     job("reconstruction", "summary.csv"),
+    job("rewind_rivals", "table.csv", "tuning=tuning.csv", whole=("rivals",)),
     job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
     job(
         "reproduce_lamri2026",
@@ -340,5 +342,5 @@ JOBS = (
         calls=(("pretrained=true",),),
         unchecked="the steps of its variants cannot be reduced",
     ),
-    job("walks", "table.csv", whole=("caps",)),
+    job("walks", "table.csv", "convergence=convergence.csv", whole=("caps",)),
 )

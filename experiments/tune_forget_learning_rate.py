@@ -28,7 +28,7 @@ Prints the grid, and writes ``grid.csv`` and ``<data>.toml`` to
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
@@ -38,7 +38,7 @@ import pandas as pd
 from compare_methods import FULL as REPORTED
 from forget_sets import SETTINGS
 from grid_search import best_of, is_inside, search
-from method_cases import TRAININGS, Case, four, prepare, tried
+from method_cases import TRAININGS, Case, Prepared, four, prepare, tried
 from method_recipes import Method, Recipes, with_batches, with_rates
 from numpy.typing import NDArray
 from settings import check_names, choose, folder_of, side_by_side
@@ -293,7 +293,12 @@ def deviations_on(
         for seed in seeds
     ]
     prepared = [prepare(case, chosen) for case in cases]
-    origins = [four(x.retrained if settings.oracle else x.untouched) for x in prepared]
+    return deviations_of(prepared, oracle=settings.oracle)
+
+
+def deviations_of(prepared: Sequence[Prepared], *, oracle: bool) -> Deviations:
+    """Return the function that tries a method on each of the trained cases."""
+    origins = [four(x.retrained if oracle else x.untouched) for x in prepared]
 
     def deviations(method: Method | None) -> NDArray[np.float64] | None:
         found = []
@@ -302,7 +307,7 @@ def deviations_on(
             if isinstance(outcome, DflUnlearnError):
                 return None
             after = four(outcome)
-            off = after - origin if settings.oracle else blind(setting, origin, after)
+            off = after - origin if oracle else blind(case.case.setting, origin, after)
             found.append(off)
         return np.array(found)
 

@@ -11,9 +11,15 @@ messages with their expected values. For the default setting, ``p_holders`` test
 token holders of a long walk (thinned to be nearly independent) against the stationary
 distribution.
 
-Writes ``runs/walks/table.csv`` and ``runs/walks/walks.png``.
+A second table shows whether a walk converges. On the first topology, walks of growing
+length start from the same run. For softmax regression, it has the loss on the retain
+set above that of the exact minimizer. For an MLP, it has the norm of that loss's
+gradient. No setting is tuned.
+
+Writes ``table.csv``, ``convergence.csv`` and ``walks.png`` to ``runs/walks``.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -38,8 +44,13 @@ from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.random_walks import expected_messages
+from dfl_unlearn.unlearning.certificates.retain_objective import (
+    exact_minimizer,
+    network_objective,
+)
 
 LONG, THIN = 40_000, 50  # length and thinning of the walk whose holders are tested
+PUBLISHED_HOPS = 100
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +66,7 @@ class Settings:
     hops: tuple[int, ...] = (50, 100, 200, 500, 1000, 2000)
     restarts: tuple[float, ...] = (0.03, 0.125, 0.5)
     caps: tuple[float, ...] = (5.0, 10.0)
+    convergence_hops: tuple[int, ...] = (100, 400, 1600, 6400)
     seeds: tuple[int, ...] = (0, 1, 2)
 
 
@@ -65,6 +77,7 @@ QUICK = Settings(
     hops=(50, 200),
     restarts=(0.125,),
     caps=(),
+    convergence_hops=(20,),
     seeds=(0,),
 )
 
@@ -98,11 +111,20 @@ def main(arguments: list[str] | None = None) -> None:
         f"{settings.epsilon:g}; token holders against the stationary distribution, "
         f"all walks: p = {combine_pvalues(base.p_holders).pvalue:.3f}"
     )
-    print(f"table and figure: {folder}")
+    course = pd.DataFrame(
+        row
+        for seed in settings.seeds
+        for model in ("logistic", "mlp")
+        for row in convergence(settings, model, seed)
+    )
+    course.to_csv(folder / "convergence.csv", index=False, float_format="%.4g")
+    means = course.groupby(["model", "protocol", "hops"]).mean()
+    print(means.drop(columns="seed").to_string(float_format="{:.3g}".format))
+    print(f"tables and figure: {folder}")
 
 
-def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
-    """Yield one table row per walk on one topology."""
+def trained(settings: Settings, topology: str, model: str, seed: int) -> TrainedRun:
+    """Return a run on non-IID digits."""
     data = PeerData.load(
         "digits",
         peers=settings.peers,
@@ -116,7 +138,42 @@ def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
         evaluate_every=0,
         local=LocalSteps(steps=10, learning_rate=0.15, lr_schedule="cosine"),
     )
-    run = simulate(load_topology(name, n=settings.peers), data, "logistic", config)
+    return simulate(load_topology(topology, n=settings.peers), data, model, config)
+
+
+def convergence(settings: Settings, model: str, seed: int) -> Iterator[dict[str, Any]]:
+    """Yield the excess loss and the gradient's norm after walks of each length."""
+    run = trained(settings, settings.topologies[0], model, seed)
+    request = ForgetRequest.samples(peer=settings.peer, fraction=settings.fraction)
+    retained = run.data.without(request.resolve(run.data))
+    objective = network_objective(run, retained)
+    least = math.nan  # unknown for a neural network
+    if run.model.convex:
+        least = objective.value(exact_minimizer(run, retained).theta)
+    for hops in settings.convergence_hops:
+        published = replace(RrDu.preset("lamri2026"), hops=hops)
+        # The rates for T noisy steps need a step size proportional to 1 / sqrt(T).
+        shrunk = published.learning_rate * math.sqrt(PUBLISHED_HOPS / hops)
+        protocols = {
+            "default": RrDu(epsilon=settings.epsilon, hops=hops),
+            "published (lamri2026)": published,
+            "published, shrinking steps": replace(published, learning_rate=shrunk),
+        }
+        for name, protocol in protocols.items():
+            params = unlearn(run, request, protocol).state.mean().double()
+            yield {
+                "seed": seed,
+                "model": model,
+                "protocol": name,
+                "hops": hops,
+                "excess_loss": objective.value(params) - least,
+                "gradient_norm": float(objective.gradient(params).norm()),
+            }
+
+
+def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
+    """Yield one table row per walk on one topology."""
+    run = trained(settings, name, "logistic", seed)
     request = ForgetRequest.samples(peer=settings.peer, fraction=settings.fraction)
     base = RrDu(epsilon=settings.epsilon)
     tried = {"default": base}
@@ -135,7 +192,7 @@ def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
         "published (lamri2026)": RrDu.preset("lamri2026"),
     }
     retrained = unlearn(run, request, "retrain")
-    reference = peer_scores(run.model, retrained.state.params, data).mean()
+    reference = peer_scores(run.model, retrained.state.params, run.data).mean()
     run = planned(run, tried.values())
     for setting, protocol in tried.items():
         row = one(run, request, protocol, float(reference))
