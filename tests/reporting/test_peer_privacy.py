@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
+from dfl_unlearn.engine.run_events import ServedRequests
 from dfl_unlearn.reporting.results.figure_data import spent_epsilon
 from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
 
@@ -222,3 +223,20 @@ def test_an_older_folder_knows_its_adaptive_requests(tmp_path):
     del manifest["carried_out"][0]["adaptive"]
     (run.folder / "manifest.json").write_text(json.dumps(manifest))
     assert first_line(dfl.load_run(run.folder, data=DATA)).endswith("conditional)")
+
+
+def test_a_later_request_looks_up_the_guarantees_no_more_often(monkeypatch):
+    lookups = []
+    look_up = ServedRequests.__call__
+
+    def counted(served):
+        lookups[-1] += 1
+        return look_up(served)
+
+    monkeypatch.setattr(ServedRequests, "__call__", counted)
+    run = trained()
+    for index in range(5):
+        lookups.append(0)
+        run = served(run, samples(1, [index]), "newton-fisher")
+    assert 0 < lookups[-1] <= lookups[1]
+    assert len(run.ledger.guarantees()) == 5

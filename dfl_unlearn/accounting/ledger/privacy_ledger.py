@@ -485,7 +485,12 @@ class PrivacyLedger:
     def with_guarantees(self, guarantees: Guarantees) -> "PrivacyLedger":
         """Return the same entries and file, as a run after other events sees them."""
         known = self.guarantees
-        if guarantees == known or (known is not None and guarantees() == known()):
+        if guarantees == known:
+            return self
+        if known is not None and guarantees() == known():
+            # An outcome's function copies the run before it, which asks its own ledger
+            # in turn. Keeping that chain would triple the work with every request.
+            self.guarantees = guarantees
             return self
         shared = shallow_copy(self)
         shared.guarantees = guarantees
