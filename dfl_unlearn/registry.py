@@ -21,6 +21,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, Generic, TypeVar, overload
 
+from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, UnknownNameError
 
 T = TypeVar("T")
@@ -164,9 +165,10 @@ class Registry(Generic[T]):
             if allowed is not None and key not in allowed:
                 near = difflib.get_close_matches(key, allowed, n=1)
                 hint = f"did you mean {near[0]!r}? " if near else ""
+                listed = [x for x in allowed if x not in earlier_names(entry)]
                 raise InvalidArgumentError(
                     f"{name}: unknown field {key!r}; {hint}"
-                    f"its fields are {', '.join(allowed) or 'none'}"
+                    f"its fields are {', '.join(listed) or 'none'}"
                 )
         absent = [key for key in required_field_names(entry) if key not in fields]
         if absent:

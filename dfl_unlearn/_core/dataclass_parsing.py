@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, Union
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn._core.tuning_record import TUNED_ON, TuningRecord, with_tuning
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.registry import Registry
@@ -276,7 +277,7 @@ class _TableParser:
         theirs = declared_settings(entry, positional=positional)
         theirs = {key: s for key, s in theirs.items() if key not in own}
         before = len(self.errors)
-        read = self._parse_fields({**theirs, **own}, rest, path)
+        read = self._parse_fields(entry, {**theirs, **own}, rest, path)
         if len(self.errors) > before:
             return None
         fields = {key: value for key, value in read.items() if key in theirs}
@@ -295,13 +296,13 @@ class _TableParser:
                 for key, setting in settings.items()
             }
         before = len(self.errors)
-        read = self._parse_fields(settings, table, path)
+        read = self._parse_fields(cls, settings, table, path)
         return (
             self._instantiate(cls, read, path) if len(self.errors) == before else None
         )
 
     def _parse_fields(
-        self, settings: dict[str, Setting], table: dict[str, Any], path: str
+        self, entry: Any, settings: dict[str, Setting], table: dict[str, Any], path: str
     ) -> dict[str, Any]:
         def readable(key: str) -> bool:
             return _can_be_set_in_file(settings[key].annotation, self.registries)
@@ -309,7 +310,8 @@ class _TableParser:
         known = {key for key in table if key in settings and readable(key)}
         for key in table:
             if key not in known:
-                hint = _suggest_name(key, tuple(filter(readable, settings)))
+                names = tuple(filter(readable, settings))
+                hint = _suggest_name(key, names, unlisted=earlier_names(entry))
                 self._record_error(_join_key_path(path, key), "unknown key. " + hint)
         read = {}
         for key, setting in settings.items():
@@ -482,12 +484,15 @@ def _describe_value(value: Any) -> str:
     return f"date or time {value}"
 
 
-def _suggest_name(name: str, known: Sequence[str]) -> str:
+def _suggest_name(
+    name: str, known: Sequence[str], *, unlisted: Container[str] = ()
+) -> str:
     near = [each for each in known if each.startswith(f"{name}-")]
     near = near or difflib.get_close_matches(name, known, n=1)
     if near:
         return f"Did you mean {near[0]!r}?"
-    return f"Known: {', '.join(known) or 'none'}"
+    listed = [each for each in known if each not in unlisted]
+    return f"Known: {', '.join(listed) or 'none'}"
 
 
 def _with_article(words: str) -> str:

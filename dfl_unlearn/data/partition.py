@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, PEERS, check_limit
@@ -232,7 +233,8 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
 
 
 @partitions.register("lists")
-def lists(
+@for_stored_work("legacy")
+def lists(  # noqa: D417
     labels: Tensor,
     n: int,
     rng: RngTree,
@@ -249,8 +251,6 @@ def lists(
         lists: The sample indices of each peer, as lists, arrays, tensors or sets. They
             come in a list, a matrix, a dict by peer, or a JSON file with a list or an
             object. The keys of a dict are sorted naturally, and name the peers.
-        legacy: Whether to sort the indices, and to count them in the training set
-            instead of the source, as stored runs of version 0.2.0 and earlier need.
 
     Returns:
         The sample indices of each peer, in the order given; a set is sorted.

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.bfloat16 import Precision
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
@@ -280,6 +281,7 @@ class LocalSteps:
         return steps
 
 
+@for_stored_work("legacy_aggregation")
 @dataclass(frozen=True, kw_only=True)
 class SimulationConfig:
     """All settings besides topology, data and model that affect a run's results.
@@ -372,9 +374,6 @@ class SimulationConfig:
             each peer and are never weighted or sent (personalization). Influence on
             them does not spread, and protocols that give all peers one model reject
             such a run.
-        legacy_aggregation: Set in stored runs of version 0.3.0 and earlier, which
-            scaled personal layers and running statistics, and did not normalize the
-            weights of sampled clients; see docs/corrections.md.
 
     Note:
         In bfloat16, ``auto`` takes ``channels-last`` for CNNs on a CPU, and otherwise

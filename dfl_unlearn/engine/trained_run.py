@@ -18,6 +18,7 @@ from dfl_unlearn._core import peer_names as naming
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn._moved import forward_moved_names
@@ -149,6 +150,7 @@ class CarriedOut:
     adaptive: bool = field(default=False, compare=False, repr=False)
 
 
+@for_stored_work("keyed")
 @dataclass(frozen=True, kw_only=True)
 class TrainedRun:
     """A trained network of peers, as returned by ``simulate``.
@@ -175,9 +177,6 @@ class TrainedRun:
         personal: Local state of the peers besides their models, by peer and name, after
             training or the last request; see ``engine.personal_state``.
         refusals: Attempts that were rejected because of their forget set's contents.
-        keyed: Whether every attempt in the run's folder draws independent noise. False
-            for runs of version 0.1.0, whose attempts on one request share a noise
-            vector; such runs keep producing the results of that version.
         joins: The peers that joined after training began, oldest first. ``topology``
             and ``data`` include them.
         execution: Where retraining and long gossip run during an attempt; else None.

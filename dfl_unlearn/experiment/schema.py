@@ -50,8 +50,7 @@ class GraphForm:
         strict: Whether self-loops are errors.
         merge_parallel: Whether parallel edges are merged.
         largest_component: Whether peers outside the largest component are left out.
-        order: ``file`` numbers the peers in file order; ``name`` sorts them by name, as
-            version 0.1.0 did.
+        order: ``file`` numbers the peers in file order; ``name`` sorts them by name.
     """
 
     use: str

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 import numpy as np
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -56,6 +57,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
 M = TypeVar("M")  # unused, but version 0.1.0 exported it
 
 
+@for_stored_work("evaluation_mode")
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphTask(LocalTask[TensorBatch]):
     """An unlearning task on nodes, with the graph before and after the request."""

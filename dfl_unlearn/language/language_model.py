@@ -178,7 +178,7 @@ class LanguageModel(ModelWithData):
         return model
 
     def prompt_digest(self) -> str | None:
-        """Return the SHA-256 of a fixed pair's tokens; None for inputs of 0.5.0."""
+        """Return the SHA-256 of a fixed pair's tokens; None if a run stores none."""
         if self.encoder.by_hand:
             return None
         return sha256(json.dumps(self.encoder.pair(_CLEARED)).encode()).hexdigest()

@@ -57,8 +57,8 @@ class LoraModel(LanguageModel):
     * aLoRA cannot be merged; save it with ``model.network(params).save_pretrained``.
     * Prompt tuning, prefix tuning and a merged or disabled adapter are refused.
 
-    A refusal names the part. It comes when the model is first used, so that the same
-    program can open a run of an earlier version.
+    A refusal names the part. It comes when the model is first used, so that the model
+    can still open a stored run.
 
     Attributes:
         rank: r of A ``(r, in)`` and B ``(out, r)``.

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.language.batches import IGNORED, Asked, Encoded, Packed
 from dfl_unlearn.language.chat_templates import (
@@ -69,6 +70,7 @@ class PromptTemplate:
 PLAIN = PromptTemplate()
 
 
+@for_stored_work("by_hand", "as_in_0_6", "follows_earlier_rules", "differs_from_0_6")
 @dataclass(frozen=True, eq=False)
 class Encoder:
     """Tokenizes and batches texts.
@@ -88,8 +90,6 @@ class Encoder:
             does, if there is one and no ``template`` is stated.
         system: The system message before every question. None keeps the chat
             template's default, and "" omits it, which shortens every text.
-        by_hand: Whether to prepare inputs as up to version 0.5.0, for its stored runs.
-        as_in_0_6: Whether to prepare prompts and adapters as 0.6.0 did, likewise.
     """
 
     tokenizer: Any

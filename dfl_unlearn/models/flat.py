@@ -22,6 +22,7 @@ from torch.nn import functional
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -135,6 +136,18 @@ class LabelledSamples(Protocol):
 Batch = tuple[Tensor, Tensor] | LabelledSamples
 
 
+@for_stored_work(
+    "follows_earlier_rules",
+    "with_earlier_rules",
+    "with_rules_of_0_3",
+    "without_stored_start",
+    "with_whole_batches",
+    "with_inputs_of_0_5",
+    "differs_from_0_6",
+    "with_inputs_of_0_6",
+    "with_accuracy_of_0_6",
+    "with_stored_loss_score",
+)
 class FlatModel:
     """A model as pure functions of a flat parameter vector.
 

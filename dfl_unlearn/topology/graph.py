@@ -202,7 +202,7 @@ class Topology:
             name: Name shown in reports and figures.
             labels: One string per peer, in peer order; defaults to the node names.
             order: ``file`` sorts integers by value and keeps other names in graph
-                order. ``name`` sorts by type and value, as version 0.1.0 did.
+                order. ``name`` sorts by type and value.
             make_undirected: Drop the directions of a directed graph.
             merge_parallel: Merge parallel edges and add their weights; otherwise they
                 are rejected.

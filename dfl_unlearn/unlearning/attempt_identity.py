@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.earlier_options import complete_repr
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import UNNOISED
@@ -76,7 +77,7 @@ def identify_attempt(
 
 def protocol_settings_json(protocol: UnlearningProtocol) -> str:
     """Return a protocol's name and hyperparameters as a JSON string."""
-    return json.dumps(form_with_arrays(protocol), sort_keys=True, default=repr)
+    return json.dumps(form_with_arrays(protocol), sort_keys=True, default=complete_repr)
 
 
 def has_plain_settings(protocol: UnlearningProtocol) -> bool:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.cli.options import AsJson, Debug
 from dfl_unlearn.cli.output import print_even_if_quiet, print_json
@@ -131,11 +132,12 @@ def describe_entries(registry: "Registry[Any]") -> list[dict[str, Any]]:
             parameters = inspect.signature(entry).parameters.values()
         except (TypeError, ValueError):
             parameters = []  # type: ignore[assignment]
+        listed = [p for p in parameters if p.name not in earlier_names(entry)]
         rows.append(
             {
                 "name": name,
                 "help": registry.help(name),
-                "fields": [_format_parameter(entry, p) for p in parameters],
+                "fields": [_format_parameter(entry, p) for p in listed],
                 "source": f"{entry.__module__}.{entry.__qualname__}",
                 **_method_capabilities(registry, name),
                 **_trainer_capabilities(registry, name),

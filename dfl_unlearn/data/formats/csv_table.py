@@ -73,7 +73,8 @@ def read_csv(
     are numbers, the file may have no header. ``decimal=None`` infers the decimal mark.
     The columns ``texts`` stay as written, and so do all but ``columns`` unless the
     ``others`` are used. The rest become numbers or booleans if they hold such.
-    ``legacy``, ``legacy_cells`` and ``header`` are as in the dataset ``table``.
+    ``header`` is as in the dataset ``table``. For ``legacy`` and ``legacy_cells``, see
+    ``contributing/formats.md``.
 
     Empty rows are left out. Like pandas, ``EMPTY_ROWS`` counts those with a separator.
     """

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.datasets import Dataset, datasets, with_split_seed
 from dfl_unlearn.data.formats.column_names_and_types import HEADER_CORRECTED, folded
 from dfl_unlearn.data.formats.dataframes import (
@@ -28,7 +29,8 @@ _CSV = (".csv", ".tsv", ".txt", ".data", ".tab")
 
 
 @datasets.register("table")
-def table(
+@for_stored_work("legacy", "legacy_cells")
+def table(  # noqa: D417
     *,
     file: str | Path,
     label: str | tuple[str, ...],
@@ -88,11 +90,6 @@ def table(
         text: Column of documents to use as inputs instead of ``features``. They require
             ``PeerData.with_features``.
         date: Column with each row's creation date, e.g. ``2025-03-31``; not an input.
-        legacy: Whether to read the table as earlier versions did, which their stored
-            runs need: unscaled, and with each column's type guessed from its cells.
-        legacy_cells: Whether to read cells as version 0.2.0 did, which its stored runs
-            need: hexadecimal codes as numbers, dates as categories, and the first row
-            that contains the columns' names or numbers as the header.
         categories: Columns to one-hot encode, with their public values in the order of
             the inputs. Unlike ``one_hot``, they leave certificates unconditional. Any
             other value is treated as ``missing`` treats an empty cell.
@@ -102,8 +99,8 @@ def table(
             ``stratified``, as ``test_share`` describes it.
         split_seed: That seed; None is the seed of the partition.
         header: How a CSV file's header is found. ``widest`` takes the widest row with
-            the columns' names and leaves out all above it, as version 0.6.0 did.
-            ``checked`` passes over a row of data, and refuses to leave one out.
+            the columns' names and leaves out all above it. ``checked`` passes over a
+            row of data, and refuses to leave one out.
 
     Returns:
         The dataset; inputs ``(R, F)`` float32, or documents as bytes.
@@ -236,6 +233,7 @@ def _absolute_path(path: str | Path) -> str:
     return str(Path(path).expanduser().absolute())
 
 
+@for_stored_work("legacy", "legacy_cells")
 def read_table(
     path: str | Path,
     columns: ColumnRoles,

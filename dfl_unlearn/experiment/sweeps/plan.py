@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.settings_serialization import (
     PRESENT_DEFAULTS,
     RELEASE,
@@ -70,6 +71,7 @@ class PlannedCase(NamedTuple):
         return validate.strip_control_chars(f"{text} seed={self.seed}".strip())
 
 
+@for_stored_work("earlier_defaults", release=PRESENT_DEFAULTS)
 @dataclass(frozen=True, kw_only=True)
 class Sweep:
     """A base experiment and the settings to vary in it.
@@ -97,11 +99,6 @@ class Sweep:
             adding an axis, keeps the earlier draws. A point drawn twice is run once.
         seeds: Seeds of the replicates; each point is run once per seed.
         name: The sweep's name, which the command line uses for its folder.
-        earlier_defaults: Whether protocols have the defaults of version 0.1.0, so that
-            a ``fine-tune`` without a ``learning_rate`` uses ``last``.
-        release: Number of the release whose defaults omitted settings have. The
-            default stands for the present ones, and 5 to 7 for those of 0.3.0 to 0.6.0.
-            For an existing folder, ``run_sweep`` sets both as its first cases had them.
         objects: The graphs, data, models and metrics that ``base`` and ``axes`` refer
             to by name; filled in from the objects given there.
         names: Axis -> the name of each value, or ""; filled in from dictionaries.

@@ -39,9 +39,9 @@ def requests(view: ResultsView, figure: Figure) -> None:
     of a view is shown as the run that continues from it.
 
     The cost counts training, and each protocol's messages and preparation, as
-    ``accuracy-bytes`` and ``run.traffic()`` do. Erasure removes a request's cost, and a
-    run that version 0.6.0 or earlier saved after ``as_run`` never had it. The legend
-    and ``traffic().unknown`` then say so, and the curve of the cost ends there.
+    ``accuracy-bytes`` and ``run.traffic()`` do. If a run lacks a request's cost, for
+    example after erasure, the legend and ``traffic().unknown`` say so, and the curve of
+    the cost ends there.
 
     The panels of ε are those of the plot ``epsilon``.
 

@@ -55,7 +55,7 @@ def read_edge_list(text: str, where: str, *, order: str, arcs: bool) -> EdgeArra
     """Parse an edge list, or an adjacency matrix in text form.
 
     ``order="file"`` sorts names naturally and reads ``1.0`` as 1. ``order="name"``
-    keeps names verbatim and reads a first line ``4 5`` as an edge, as 0.1.0 did.
+    keeps names verbatim and reads a first line ``4 5`` as an edge.
     """
     table = split_rows_and_columns(text, where)
     if not len(table.lines):

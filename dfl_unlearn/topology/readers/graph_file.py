@@ -86,8 +86,7 @@ def read_graph(
         largest_component: Drop all peers outside the largest component.
         order: ``file`` keeps the file's vertex order, except that ids that are exactly
             0 .. N-1 become the peer indices, and an edge list is sorted naturally.
-            ``name`` sorts integer ids by value, then the others as strings, as version
-            0.1.0 did.
+            ``name`` sorts integer ids by value, then the others as strings.
         max_bytes: Limit on the size of the file, also after decompression.
 
     Returns:

@@ -17,6 +17,7 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -106,6 +107,7 @@ _Fit = tuple[str, tuple[Assumption, ...]]
 
 
 @protocols.register("fast-retrain")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class FastRetrain(SupportAttributes):
     """Retrain from scratch with few gradients: by a solver, summed steps or a token.
@@ -169,8 +171,6 @@ class FastRetrain(SupportAttributes):
             always has the solver ``convex``.
         sampler: For the token, as in ``RrDu``.
         subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData

@@ -23,6 +23,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
@@ -74,6 +75,7 @@ _RESTART = (
 
 
 @protocols.register("noisy-fine-tune")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class NoisyFineTune(SupportAttributes):
     """Clip, add noise, train again: a certified restart at retraining's cost.
@@ -95,7 +97,6 @@ class NoisyFineTune(SupportAttributes):
             its noised model. ``every_peer``: each peer noises its own model, so that
             none is trusted with all the noise; the radius shrinks by sqrt(N).
         disclose_m: Whether the certificate states the size of the forget set.
-        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, NoisyFineTune, PeerData
@@ -147,7 +148,7 @@ class NoisyFineTune(SupportAttributes):
                 )
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the default rounds, and the steps of an earlier release."""
+        """Return the options that depend on the run, such as the rounds."""
         options = chosen_earlier_steps(self.earlier_steps, (GROWING_ROUNDS,), run)
         if self.rounds is None:
             options["rounds"] = training_length(run, options.get("earlier_steps", ()))

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -33,6 +34,7 @@ from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("retrain")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class Retrain(SupportAttributes):
     """Retrain all peers from scratch without the forget set; exact but expensive.
@@ -57,7 +59,6 @@ class Retrain(SupportAttributes):
             observer of both runs would see their difference without noise.
         seed_offset: Added to the run's seed if not ``coupled``; then >= 1. Private
             retraining also gets random streams of its own for every request.
-        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, Retrain, simulate, unlearn
@@ -95,7 +96,7 @@ class Retrain(SupportAttributes):
         )
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release."""
+        """Return the options that an attempt stores; a new attempt has none."""
         possible = [AGAINST_ARCS]
         draws_anew = not self.coupled or run.config.private is not None
         if draws_anew and run.config.faults.unreliable:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.stated_options import record_stated_options
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
@@ -79,6 +80,7 @@ class Budget:
             validate.number(max_seconds=self.max_seconds, above=0)
 
 
+@for_stored_work("evaluation_mode")
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalTask(Generic[Data]):
     """The read-only input of a method: one model, its forget set and its retain set.
@@ -107,8 +109,6 @@ class LocalTask(Generic[Data]):
             or of the model's module if either is a GPU.
         forget_only: Whether the retain set is empty and other peers repair the model,
             so that the method takes only its forget steps.
-        evaluation_mode: Whether only steps on the training objective use training
-            mode, as in attempts of version 0.6.0 and earlier.
         stated_recipe: For a single model that was trained elsewhere, the history that
             its run's settings describe, unverified and without checkpoints; else None.
             It stands for ``history`` in a method with ``check_stated_recipe``.

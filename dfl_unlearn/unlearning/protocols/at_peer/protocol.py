@@ -15,6 +15,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.stated_options import as_stated
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
@@ -83,6 +84,7 @@ _VARIANTS: Mapping[Reentry, type[RequesterVariant]] = {
 
 
 @protocols.register("at-peer")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class AtPeer(AtPeerFields, SupportAttributes):
     """Run a single-model method at the owners of the forget set, then gossip.
@@ -142,8 +144,6 @@ class AtPeer(AtPeerFields, SupportAttributes):
         cycles: With ``mean_delta`` and ``lune`` or ``negative-fine-tune``, the number
             of parts into which the method's steps are divided. Each has the whole
             ``budget``, and is followed by its broadcast and the ``gossip_rounds``.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
         lend_means: With ``mean_delta``, whether the other peers send an owner without a
             retain set means of at least 16 samples, without noise, to use in its place.
             It has no effect unless the method declares ``takes_means``.
@@ -241,7 +241,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
         return at_peer_search_space(self, scale)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the default gossip rounds, and the steps of an earlier release."""
+        """Return the options that depend on the run, such as the gossip rounds."""
         possible = (EVALUATION_MODE, GROWING_ROUNDS)
         options = chosen_earlier_steps(self.earlier_steps, possible, run)
         if self.gossip_rounds is None:

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
@@ -71,6 +72,7 @@ _NEGLIGIBLE = 1e-6  # relative length below which a direction is rounding error
 
 
 @baselines.register("fed-osd")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class FedOsd(OneModelBaseline, RecoveringBaseline):
     """Unlearn orthogonally to the retain set's updates (FedOSD); no certificate.
@@ -80,8 +82,6 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
             learning-rate schedule restarts. None is a fifth of the rounds of training.
         rounds: Unlearning rounds, >= 1, each with training's local steps.
         learning_rate: Their learning rate, > 0. None is 3 times training's initial one.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FedOsd, ForgetRequest, PeerData, simulate, unlearn

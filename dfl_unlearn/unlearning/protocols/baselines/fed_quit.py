@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn.functional import kl_div
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -43,6 +44,7 @@ _LEAST_SCALE = 1e-8  # a model of zeros still needs a positive rate
 
 
 @baselines.register("fed-quit")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class FedQuit(OneModelBaseline, RecoveringBaseline):
     """Distil a teacher without the forget set's labels (FedQUIT); no certificate.
@@ -54,8 +56,6 @@ class FedQuit(OneModelBaseline, RecoveringBaseline):
         reach: An owner's number of steps times that default rate, relative to the root
             mean square of the parameters, > 0.
         epochs: Passes over the forget set, >= 1, with training's batch size.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FedQuit, ForgetRequest, PeerData, simulate, unlearn

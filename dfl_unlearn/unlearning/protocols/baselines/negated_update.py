@@ -18,6 +18,7 @@ References:
 from dataclasses import dataclass
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -42,6 +43,7 @@ DEFAULT_FACTOR = 4.0
 
 
 @baselines.register("negated-update")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class NegatedUpdate(OneModelBaseline, RecoveringBaseline):
     """Subtract a multiple of an update on the forget set (PUF); no certificate.
@@ -54,7 +56,6 @@ class NegatedUpdate(OneModelBaseline, RecoveringBaseline):
         factor: The multiple kappa. None is 4, divided by the forget set's fraction of
             all samples if ``within_round``.
         within_round: Whether the other samples train in the same round.
-        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, NegatedUpdate, PeerData

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -28,6 +29,7 @@ from dfl_unlearn.unlearning.support import ProtocolSupport
 
 
 @baselines.register("negation")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class Negation(RecoveringBaseline):
     """Negate the first layer's weights and train on (NoT); no certificate.
@@ -37,7 +39,6 @@ class Negation(RecoveringBaseline):
             None is half of the rounds of training.
         layers: Names of the parameter tensors to negate, as in ``model.segments``.
             Empty selects the first one with at least two dimensions.
-        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, Negation, PeerData, simulate, unlearn

@@ -25,6 +25,7 @@ import scipy.sparse as sp
 import torch
 
 from dfl_unlearn._core.array_types import Floats
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
@@ -41,6 +42,7 @@ _ROUNDING = 1e-12  # of a row's weights
 
 
 @baselines.register("pdudt")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class Pdudt(ReplayingBaseline, RecoveringBaseline):
     """Subtract a peer's weighted residuals without messages (PDUDT); no certificate.
@@ -50,7 +52,6 @@ class Pdudt(ReplayingBaseline, RecoveringBaseline):
     Attributes:
         recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
             None is a fifth of the rounds of training.
-        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, Pdudt, PeerData, simulate, unlearn

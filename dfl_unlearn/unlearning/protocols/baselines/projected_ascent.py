@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -61,6 +62,7 @@ _DISTANCE = 0.12  # the authors' squared distance is 2.2, and their squared radi
 
 
 @baselines.register("projected-ascent")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class ProjectedAscent(OneModelBaseline):
     """Maximize a peer's loss within a ball around the others' model; no certificate.
@@ -73,8 +75,6 @@ class ProjectedAscent(OneModelBaseline):
             They restore accuracy, but also part of what was forgotten.
         distance: The distance from the peer's model at which the ascent stops, as a
             fraction of the radius, > 0. None is 0.12, as in the authors' example.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, ProjectedAscent
@@ -122,7 +122,8 @@ class ProjectedAscent(OneModelBaseline):
             validate.number(distance=self.distance, above=0, error=wrong)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release; a distance replaces its stop."""
+        """Return the options that an attempt stores; a new attempt has none."""
+        # A distance replaces the stop at chance.
         possible = _EARLIER_STEPS if self.distance is None else (EVALUATION_MODE,)
         return chosen_earlier_steps(self.earlier_steps, possible, run)
 

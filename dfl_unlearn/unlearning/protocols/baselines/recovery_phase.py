@@ -54,7 +54,7 @@ class RecoveringBaseline(SupportAttributes):
         check_earlier_steps(self.earlier_steps, self._possible_steps)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the default recovery rounds, and the steps of an earlier release."""
+        """Return the options that depend on the run, such as the recovery rounds."""
         options = chosen_earlier_steps(self.earlier_steps, self._possible_steps, run)
         if self.recovery_rounds is None:
             trained = training_length(run, options.get("earlier_steps", ()))

@@ -135,8 +135,6 @@ class NewtonFields(UnlearningProtocol):
             only the requester learns the sums and the points at which they are
             evaluated. The simulator does not implement this, so the certificate is
             conditional.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
     """
 
     # Stored descriptions of the settings list the fields in this order.

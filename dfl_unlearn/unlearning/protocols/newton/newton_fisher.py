@@ -47,6 +47,7 @@ from inspect import cleandoc, getdoc
 from typing import Any
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.personal_state import UNNOISED
@@ -93,6 +94,7 @@ SECOND_ORDER = "inverts the curvature of a sum over independent samples"
 
 
 @protocols.register("newton-fisher")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class NewtonFisher(NewtonFields, SupportAttributes):
     """Newton correction of all peers' models, released with calibrated noise.
@@ -215,7 +217,7 @@ class NewtonFisher(NewtonFields, SupportAttributes):
         )
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the solver for a run, and the steps of an earlier release."""
+        """Return the options that depend on the run, such as the solver."""
         possible = EARLIER_STEPS + ((ALL_PASSES,) if self.assume_stationary else ())
         if run.info.get("arithmetic", {}).get("kernel") == "compiled":
             is_refitted = not (run.model.convex and run.model.l2 > 0)

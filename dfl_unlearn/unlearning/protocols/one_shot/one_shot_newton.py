@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import Personal
@@ -82,6 +83,7 @@ _CAP_AT_UNIT_L2 = 6e-4
 
 
 @protocols.register("one-shot-newton")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class OneShotNewton(SupportAttributes):
     """One correction at the requester, from stored curvature, then one broadcast.
@@ -139,10 +141,8 @@ class OneShotNewton(SupportAttributes):
         noise_mode: ``simulated`` or ``secure``, as in ``NewtonFisher``.
         solve_whole_peers: Whether the solver continues if a classifier's heuristic step
             finds nothing memorized at a whole peer, whose clean samples can hide a
-            backdoor. None is True, except in attempts and sweeps of version 0.4.0.
+            backdoor. None chooses True.
         subsampled_newton: For the solver, as in ``NewtonFisher``.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
@@ -176,7 +176,7 @@ class OneShotNewton(SupportAttributes):
         self._as_newton_fisher(1.0)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return when and how the solver continues, and an earlier release's steps."""
+        """Return when and how the solver continues."""
         solves = self.solve_whole_peers
         if solves is None:
             solves = active_release() > VERSION_0_4

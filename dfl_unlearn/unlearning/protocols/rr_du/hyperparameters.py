@@ -106,8 +106,6 @@ class RrDuFields(UnlearningProtocol):
         sampler: The random streams of the batches: one ``per_peer``, or one
             ``per_hop``, which is slower. None is ``per_peer`` if the steps are fitted
             to the run (see ``relearning``), whatever the kernel.
-        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
-            keep; see ``contributing/formats.md``.
     """
 
     # Stored descriptions of the settings list the fields in this order.

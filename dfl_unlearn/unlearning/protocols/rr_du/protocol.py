@@ -48,6 +48,7 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
@@ -82,6 +83,7 @@ from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("rr-du")
+@for_stored_work("earlier_steps")
 @dataclass(frozen=True, kw_only=True)
 class RrDu(RrDuFields, SupportAttributes):
     """Randomized-restart decentralized unlearning (RR-DU).
@@ -194,7 +196,7 @@ class RrDu(RrDuFields, SupportAttributes):
         )
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the sampler, and the steps of an earlier release."""
+        """Return the options that depend on the run, such as the sampler."""
         excluded = {"no_ball"} if self.ball_in_every_run else set()
         possible = tuple(x for x in EARLIER_STEPS if x not in excluded)
         return walk_planning.chosen_token_options(self, run, possible)
