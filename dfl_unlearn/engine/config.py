@@ -298,12 +298,7 @@ class SimulationConfig:
         peer_weighting: ``uniform`` gives every peer's mean loss the same weight;
             ``size`` weights it by the peer's number of samples, as if the data were
             pooled. ``updates`` applies that weight to the peer's local update instead
-            of to each gradient, as FedAvg does. In gossip, each peer then scales its
-            update so that the mean model moves as in FedAvg; running statistics are
-            weighted only by a server or a complete graph. With ``uniform`` and neither
-            client sampling nor ``local_layers``, a peer without samples stays in the
-            mean and the others scale their gradients to compensate, which equals FedAvg
-            only for one step of SGD.
+            of to each gradient, as FedAvg does.
         schedule: Time-varying topology; None uses the fixed topology. A function of the
             round is converted by ``ListedNetworks.of(function, rounds)``.
         faults: Simulated network faults and Byzantine peers; none by default. One
@@ -313,56 +308,23 @@ class SimulationConfig:
         dtype: Floating-point type of training.
         precision: ``bfloat16`` runs the matrix products and convolutions of local steps
             in that type, by PyTorch's autocast. Parameters, the loss, updates, messages
-            and evaluation stay in float32. Use it for networks that are too large for
-            the compiled kernel, on a processor with AVX-512 BF16 or AMX. Others emulate
-            it, which is slower than ``full`` and logs a warning; the run records which
-            it used, because their results differ. See the note below.
+            and evaluation stay in float32.
         device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
             use the same batches, and results agree up to floating-point precision,
-            except that torch's dropout layers draw other masks on a GPU. On a GPU, TF32
-            and the memory-efficient attention kernel are off, and torch's deterministic
-            mode is on; if torch warns of an operation without a deterministic kernel,
-            digests may vary. Language models, dropout, layer-wise optimizers and
-            recurrent layers (without cuDNN) run one peer at a time. Callbacks receive
-            rounds in groups, because the host waits for the device only in each step of
-            Adafactor and each round after a forget request. Noise, the corrections of
-            convex models, exact influence and the classifiers of attacks stay on the
-            CPU, and evaluation copies the models there. A machine without the run's GPU
-            evaluates the run on its CPU. ``benchmarks/device.py --check`` exits with 1
-            if a GPU fails or differs from the CPU by more than rounding.
+            except that torch's dropout layers draw other masks on a GPU.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
         threads: Number of CPU threads in training, unlearning and evaluation; affects
-            the last bits of results. The ``compiled`` kernel divides the peers among
-            them, 16 at a time, which affects no parameter. ``loop`` and
-            ``channels-last`` divide each large product or convolution, and ``stacked``
-            gains nothing on a small model. The number is part of the run's digest, and
-            can change the kernel: ``auto`` needs a peer per thread for ``compiled``,
-            and one thread for ``recurrent`` and ``attention``. See docs/running.md.
+            the last bits of results.
         kernel: Implementation of the local steps; all agree up to rounding. ``auto``
             chooses by the model and the planned work, never by timing, and the run
-            keeps the choice in ``info["arithmetic"]``. ``compiled`` is the fastest for
-            most linear models, MLPs and CNNs, and needs a C compiler. ``auto`` takes it
-            for large rounds and for long runs: from 4,096 local steps over all peers
-            and rounds for linear models and MLPs with ReLU, and 2,000 for others.
-            ``loop`` calls the module in every step, so use it for one that reads
-            changing global variables. ``dfl_unlearn/engine/kernels/selection.py`` has
-            the full rules, and describes ``stacked``, ``convolutional``, ``vmap``,
-            ``recurrent``, ``attention``, ``channels-last``, ``ghost`` and ``subgraph``.
-            ``probe`` times all applicable kernels before the first round and stores the
-            name of the fastest here, so two such runs may differ in the last bits.
+            keeps the choice in ``info["arithmetic"]``.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
         evaluate_rows: Maximum number (>= 1) of test samples in these evaluations,
             evenly spaced by label, or ``all``. With None, the last round uses all test
             samples and earlier rounds a small fixed subset, ``run.curve_test_set``.
-            Above 20 million predictions (peers times samples) the last round uses a
-            subset too, of at least 1,000 samples. Above 2,000 peers, accuracy is
-            instead estimated from 128 samples, and corrected by 24 random peers that
-            classify up to 10,000. The curve's subset has an eighth as many samples as a
-            peer trains on between two evaluations, and at least 128. It is not used
-            with ``patience`` or for a test set of up to 500 samples. See
-            docs/running.md. This setting affects neither the parameters of a round nor
-            the metrics of a forget request.
+            This setting affects neither the parameters of a round nor the metrics of a
+            forget request.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.
@@ -375,21 +337,6 @@ class SimulationConfig:
             them does not spread, and protocols that give all peers one model reject
             such a run.
 
-    Note:
-        In bfloat16, ``auto`` takes ``channels-last`` for CNNs on a CPU, and otherwise
-        ``loop``. Other kernels, float64, clipping, private training, external local
-        steps and convex models are rejected before training, as are modules that fail a
-        trial step under autocast or compute nothing in bfloat16. For a head, extract
-        its features in bfloat16 instead.
-
-        No analysis bounds the rounding error of these gradients. Resuming, ``retrain``,
-        ``fine-tune``, ``fed-eraser`` and ``fed-recovery`` work, and also train in
-        bfloat16. ``noisy-fine-tune`` and ``rr-du`` keep their guarantees, which do not
-        depend on the training. ``r2d`` is ``heuristic`` unless it retrains from the
-        start. The influence modes ``exact`` and ``norm_bound`` are rejected;
-        ``mixing_power`` works, and ``leave_out`` includes differences due to rounding.
-        Corrections, curvature and single-model methods never use bfloat16.
-
     Example:
         >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
         >>> data = PeerData.load("digits", peers=4)
@@ -397,6 +344,67 @@ class SimulationConfig:
         >>> run = simulate("ring", data, "logistic", config)
         >>> run.state.round
         2
+
+    **Peer weighting.** With ``updates`` in gossip, each peer scales its update so that
+    the mean model moves as in FedAvg; running statistics are weighted only by a server
+    or a complete graph. With ``uniform`` and neither client sampling nor
+    ``local_layers``, a peer without samples stays in the mean and the others scale
+    their gradients to compensate, which equals FedAvg only for one step of SGD.
+
+    **Evaluation on a sample.** With ``evaluate_rows=None``, the curve's subset has an
+    eighth as many samples as a peer trains on between two evaluations, and at least
+    128. It is not used with ``patience`` or for a test set of up to 500 samples. Above
+    20 million predictions (peers times samples) the last round uses a subset too, of at
+    least 1,000 samples. Above 2,000 peers, accuracy is instead estimated from 128
+    samples, and corrected by 24 random peers that classify up to 10,000. See
+    docs/running.md.
+
+    **Kernels.** ``compiled`` is the fastest for most linear models, MLPs and CNNs, and
+    needs a C compiler. ``auto`` takes it for large rounds and for long runs. ``loop``
+    calls the module in every step, so use it for one that reads changing global
+    variables. ``probe`` times all applicable kernels before the first round and stores
+    the name of the fastest in ``kernel``, so two such runs may differ in the last bits.
+    ``dfl_unlearn/engine/kernels/selection.py`` has the full rules, and describes
+    ``stacked``, ``convolutional``, ``vmap``, ``recurrent``, ``attention``,
+    ``channels-last``, ``ghost`` and ``subgraph``.
+
+    **Threads.** The ``compiled`` kernel divides the peers among the threads, 16 at a
+    time, which affects no parameter. ``loop`` and ``channels-last`` divide each large
+    product or convolution, and ``stacked`` gains nothing on a small model. The number
+    is part of the run's digest, and can change the kernel: ``auto`` needs a peer per
+    thread for ``compiled``, and one thread for ``recurrent`` and ``attention``. See
+    docs/running.md.
+
+    **GPUs.** On a GPU, TF32 and the memory-efficient attention kernel are off, and
+    torch's deterministic mode is on; if torch warns of an operation without a
+    deterministic kernel, digests may vary. Language models, dropout, layer-wise
+    optimizers and recurrent layers (without cuDNN) run one peer at a time. Callbacks
+    receive rounds in groups, because the host waits for the device only in each step of
+    Adafactor and each round after a forget request.
+
+    Noise, the corrections of convex models, exact influence and the classifiers of
+    attacks stay on the CPU, and evaluation copies the models there. A machine without
+    the run's GPU evaluates the run on its CPU. ``benchmarks/device.py --check`` exits
+    with 1 if a GPU fails or differs from the CPU by more than rounding.
+
+    **Training in bfloat16.** Use it for networks that are too large for the compiled
+    kernel, on a processor with AVX-512 BF16 or AMX. Others emulate it, which is slower
+    than ``full`` and logs a warning; the run records which it used, because their
+    results differ.
+
+    In bfloat16, ``auto`` takes ``channels-last`` for CNNs on a CPU, and otherwise
+    ``loop``. Other kernels, float64, clipping, private training, external local steps
+    and convex models are rejected before training, as are modules that fail a trial
+    step under autocast or compute nothing in bfloat16. For a head, extract its features
+    in bfloat16 instead.
+
+    No analysis bounds the rounding error of these gradients. Resuming, ``retrain``,
+    ``fine-tune``, ``fed-eraser`` and ``fed-recovery`` work, and also train in bfloat16.
+    ``noisy-fine-tune`` and ``rr-du`` keep their guarantees, which do not depend on the
+    training. ``r2d`` is ``heuristic`` unless it retrains from the start. The influence
+    modes ``exact`` and ``norm_bound`` are rejected; ``mixing_power`` works, and
+    ``leave_out`` includes differences due to rounding. Corrections, curvature and
+    single-model methods never use bfloat16.
     """
 
     rounds: int = 100

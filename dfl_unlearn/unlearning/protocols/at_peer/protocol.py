@@ -91,22 +91,6 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     By default only the owners' models change. To make the network forget, pass the
     method or its name as the protocol, as in ``unlearn(run, request, "salun")``.
-    Methods compute on the run's device or, without a run, on the model's. Noise and a
-    part of the bounds of ``r2d`` use the CPU.
-
-    The values of ``reentry`` are:
-
-    ==================  ================================================================
-    ``requester``       only the owners' models change
-    ``scaled``          the owners' change is scaled by N, so that the mean moves by it
-    ``delta``           the change is broadcast; peer j adds a_j times it
-    ``mean_delta``      every peer adds the owners' mean change, then all train
-    ``all``             every other peer runs a counterpart on its local retain set
-    ``notify``          the request is flooded; every peer in reach runs the method too
-    ``pinned``          the owner stores the change separately and never mixes it
-    ``maintain``        the owner repeats steps while its forget accuracy is high
-    ``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
-    ==================  ================================================================
 
     Attributes:
         method: The method, or its registered name.
@@ -156,6 +140,23 @@ class AtPeer(AtPeerFields, SupportAttributes):
         >>> outcome = unlearn(run, request, AtPeer(method="fine-tune"))
         >>> outcome.label
         'at-peer.fine-tune'
+
+    **Reaching the other peers.** The values of ``reentry`` are:
+
+    ==================  ================================================================
+    ``requester``       only the owners' models change
+    ``scaled``          the owners' change is scaled by N, so that the mean moves by it
+    ``delta``           the change is broadcast; peer j adds a_j times it
+    ``mean_delta``      every peer adds the owners' mean change, then all train
+    ``all``             every other peer runs a counterpart on its local retain set
+    ``notify``          the request is flooded; every peer in reach runs the method too
+    ``pinned``          the owner stores the change separately and never mixes it
+    ``maintain``        the owner repeats steps while its forget accuracy is high
+    ``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
+    ==================  ================================================================
+
+    **Devices.** Methods compute on the run's device or, without a run, on the model's.
+    Noise and a part of the bounds of ``r2d`` use the CPU.
     """
 
     def __post_init__(self) -> None:

@@ -103,23 +103,6 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     networks the result is ``heuristic`` and its privacy parameters are only nominal.
     ``docs/newton.md`` describes the defaults and their cost.
 
-    L-BFGS is preconditioned with Kronecker factors of the Hessian, except for
-    linearized networks. Subsampled Newton steps allow at most 1,024 outputs, and return
-    to L-BFGS if they stall. They can count twice its gradients for a model with one
-    output, or on inputs with extreme outliers, such as rare standardized pixels.
-
-    A neural network takes at most 100 Fisher steps (five epochs on large datasets), or
-    a third of the gradients of ``retrain``, but it may always use 2,000 gradients. The
-    outcome has a note if the retain loss does not recover.
-
-    The refitted network is a different model, and often a more accurate one, so its
-    predictions can be further from those of ``retrain`` than the original model's were.
-    For a strongly convex model, the number of steps depends on ``residual_cap``, ``l2``
-    and the scale of the inputs.
-
-    With ``curvature="local"`` under a view scope, ``residual_cap`` must cover about
-    half of the correction, so the noise overwhelms the model beyond a few samples.
-
     Example:
         >>> from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData
         >>> from dfl_unlearn import simulate, unlearn
@@ -129,9 +112,30 @@ class NewtonFisher(NewtonFields, SupportAttributes):
         >>> outcome = unlearn(run, request, NewtonFisher(epsilon=0.5))
         >>> outcome.certificate.status, outcome.certificate.epsilon
         ('certified', 0.5)
+
+    **Strongly convex models.** L-BFGS is preconditioned with Kronecker factors of the
+    Hessian, except for linearized networks. Subsampled Newton steps allow at most 1,024
+    outputs, and return to L-BFGS if they stall. They can count twice its gradients for
+    a model with one output, or on inputs with extreme outliers, such as rare
+    standardized pixels. The number of steps depends on ``residual_cap``, ``l2`` and the
+    scale of the inputs.
+
+    **Neural networks.** A neural network takes at most 100 Fisher steps (five epochs on
+    large datasets), or a third of the gradients of ``retrain``, but it may always use
+    2,000 gradients. The outcome has a note if the retain loss does not recover.
+
+    The refitted network is a different model, and often a more accurate one, so its
+    predictions can be further from those of ``retrain`` than the original model's were.
+
+    **The requester alone.** With ``curvature="local"`` under a view scope,
+    ``residual_cap`` must cover about half of the correction, so the noise overwhelms
+    the model beyond a few samples.
     """
 
-    __doc__ = f"{cleandoc(str(__doc__))}\n\n{getdoc(NewtonFields)}"
+    # The hyperparameters are described where they are declared, and shown first.
+    __doc__ = cleandoc(str(__doc__)).replace(
+        "Example:", f"{getdoc(NewtonFields)}\n\nExample:"
+    )
 
     @property
     def supports(self) -> ProtocolSupport:

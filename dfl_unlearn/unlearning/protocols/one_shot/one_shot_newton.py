@@ -89,45 +89,8 @@ class OneShotNewton(SupportAttributes):
     """One correction at the requester, from stored curvature, then one broadcast.
 
     The requester computes its step from the forget set and statistics stored at the end
-    of training. The result depends on the model:
-
-    - ``ridge-head``: ``exact``, bitwise equal to retraining. No noise is added, and the
-      settings below have no effect. It takes up to 8,192 features, and its outputs are
-      scores, not calibrated logits. The integer sums resolve 2**-16 of the feature
-      bound (16 if none is given). They are computed again if a stored run is opened on
-      a processor that rounds the features differently.
-    - Other strongly convex models: one Newton step and Gaussian noise, ``certified``.
-      If the step's error bound exceeds the cap, the solver of ``newton-fisher``
-      continues on all retained data, and a note says so. The model may have 4,096
-      parameters, whose Hessian takes 67 MB per edge. Larger ones are rejected, except
-      softmax regression on at most 4,095 features.
-    - Neural networks, and softmax regression with more than 4,096 parameters: one
-      Kronecker-factored Fisher step and noise, ``heuristic``. The peers check the step
-      on up to 2,048 retained samples. If it overshoots, it is shortened or the solver
-      continues, and a note says which. Only linear and convolutional layers are
-      corrected, with at most 4,096 inputs and outputs, and the loss must be built in.
-
-    The Fisher step stays within a trust region. Memorized samples, such as a backdoor,
-    get the shortest step that clearly misclassifies them. The check adds 3(N - 1)
-    messages and three forward passes, and allows an overshoot of 0.01 nats per sample,
-    or 0.02 for memorized samples. Only a regression that overshoots slightly is merely
-    shortened. After the solver, the next request must compute the factors again.
-
-    With ``peer_weighting="uniform"``, forgetting a part of a peer's data reweights the
-    rest, so the Newton step also needs that owner's Hessian. The peers keep theirs if
-    all together fit into 64 MiB and ``record.memory_budget``; otherwise the owner
-    computes it, as part of ``outcome.cost``. Several owners, or statistics that must
-    move to another peer, need extra messages. ``local_layers`` are not supported, and
-    private training stores no statistics, because they have no noise.
-
-    The statistics of a ``ridge-head`` are the integer sums XᵀX and YᵀX, which stay
-    exact after any number of requests. For other strongly convex models, they are the
-    gradient g and the Hessian H near the minimizer θ. The requester subtracts the terms
-    of the forget set and steps to θ - H⁻¹g; a later request has a larger error bound.
-    Further training or another protocol makes stored statistics invalid.
-
-    A run without statistics gets them computed first. Either way their cost is
-    ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/newton.md``.
+    of training. The result is ``exact`` for a ``ridge-head``, ``certified`` for other
+    strongly convex models of moderate size, and ``heuristic`` for neural networks.
 
     Attributes:
         epsilon: Privacy loss of the release.
@@ -151,6 +114,49 @@ class OneShotNewton(SupportAttributes):
         >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "one-shot-newton")
         >>> outcome.certificate.status, outcome.cost.messages
         ('exact', 7)
+
+    **Models.** The step depends on the model:
+
+    - ``ridge-head``: ``exact``, bitwise equal to retraining. No noise is added, and the
+      settings above have no effect. It takes up to 8,192 features, and its outputs are
+      scores, not calibrated logits. The integer sums resolve 2**-16 of the feature
+      bound (16 if none is given). They are computed again if a stored run is opened on
+      a processor that rounds the features differently.
+    - Other strongly convex models: one Newton step and Gaussian noise, ``certified``.
+      If the step's error bound exceeds the cap, the solver of ``newton-fisher``
+      continues on all retained data, and a note says so. The model may have 4,096
+      parameters, whose Hessian takes 67 MB per edge. Larger ones are rejected, except
+      softmax regression on at most 4,095 features.
+    - Neural networks, and softmax regression with more than 4,096 parameters: one
+      Kronecker-factored Fisher step and noise, ``heuristic``. The peers check the step
+      on up to 2,048 retained samples. If it overshoots, it is shortened or the solver
+      continues, and a note says which. Only linear and convolutional layers are
+      corrected, with at most 4,096 inputs and outputs, and the loss must be built in.
+
+    **The heuristic step.** The Fisher step stays within a trust region. Memorized
+    samples, such as a backdoor, get the shortest step that clearly misclassifies them.
+    The check adds 3(N - 1) messages and three forward passes, and allows an overshoot
+    of 0.01 nats per sample, or 0.02 for memorized samples. Only a regression that
+    overshoots slightly is merely shortened. After the solver, the next request must
+    compute the factors again.
+
+    **The stored statistics.** The statistics of a ``ridge-head`` are the integer sums
+    XᵀX and YᵀX, which stay exact after any number of requests. For other strongly
+    convex models, they are the gradient g and the Hessian H near the minimizer θ. The
+    requester subtracts the terms of the forget set and steps to θ - H⁻¹g; a later
+    request has a larger error bound. Further training or another protocol makes stored
+    statistics invalid.
+
+    A run without statistics gets them computed first. Either way their cost is
+    ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/newton.md``.
+
+    **Owners and their Hessians.** With ``peer_weighting="uniform"``, forgetting a part
+    of a peer's data reweights the rest, so the Newton step also needs that owner's
+    Hessian. The peers keep theirs if all together fit into 64 MiB and
+    ``record.memory_budget``; otherwise the owner computes it, as part of
+    ``outcome.cost``. Several owners, or statistics that must move to another peer, need
+    extra messages. ``local_layers`` are not supported, and private training stores no
+    statistics, because they have no noise.
     """
 
     epsilon: float = 1.0

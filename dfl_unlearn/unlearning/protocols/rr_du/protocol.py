@@ -94,17 +94,37 @@ class RrDu(RrDuFields, SupportAttributes):
     linearized, l2 > 0) with a recorded training residual, a ``residual_cap`` may need
     less noise. At epsilon 1 the initial model is mostly noise, and the walk relearns
     from the retain set, with a tenth of training's gradients, or up to a third after
-    short training.
+    short training. The topology must be undirected, so that the token can return over
+    every edge.
 
-    Convex models use an adaptive learning rate. Neural networks use Adam, whose state
-    travels with the token and triples the size of each message.
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, RrDu, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), RrDu(hops=20))
+        >>> outcome.certificate.status, outcome.cost.hops
+        ('certified', 20)
+
+    **The guarantee.** The status is ``certified``, with these exceptions:
+
+    - Class weights make it conditional unless ``saw`` states their origin, and
+      ``heuristic`` with ``saw="these_data"``.
+    - Class weights, a summed loss, dropout and batch normalization (whose running
+      statistics start afresh) make it ``heuristic`` if combined with
+      ``alignment="lightweight"`` or a ``residual_cap``.
+    - A ``residual_cap`` is ``heuristic`` for a neural network. For a strongly convex
+      model, a request that does not meet it is rejected; see also ``delta0``.
+    - ``noise_enters="step"`` and ``calibration="lamri_view"`` are ``heuristic``.
+
+    **The steps.** Convex models use an adaptive learning rate. Neural networks use
+    Adam, whose state travels with the token and triples the size of each message.
 
     The default takes no ascent steps, because steps that the noise hides cannot cause
     the forgetting. With Gaussian noise, epsilon 1 and delta 1e-5, a walk that removes a
     backdoor in 95 % of its runs would also remove it in at least 91.6 % without reading
     the forget set.
 
-    The token takes laps over all peers instead if the default walk:
+    **Laps.** The token takes laps over all peers instead if the default walk:
 
     - misses a peer that laps reach, as on a star of 100;
     - visits a peer at less than a tenth of the mean rate, which ``max_visit_weight``
@@ -122,31 +142,16 @@ class RrDu(RrDuFields, SupportAttributes):
     The choice of laps reads no samples, and the token of ``fast-retrain`` makes it too.
     A note reports the laps, or counts the peers that a random walk missed.
 
-    Clipping and noise use float64. The default steps, which are post-processing, use
-    training's dtype and device. Other steps stay in float64, as do linearized networks,
-    ``sgc`` and ridge classifiers. Messages count the token's precision.
-
-    The status is ``certified``, with these exceptions:
-
-    - Class weights make it conditional unless ``saw`` states their origin, and
-      ``heuristic`` with ``saw="these_data"``.
-    - Class weights, a summed loss, dropout and batch normalization (whose running
-      statistics start afresh) make it ``heuristic`` if combined with
-      ``alignment="lightweight"`` or a ``residual_cap``.
-    - A ``residual_cap`` is ``heuristic`` for a neural network. For a strongly convex
-      model, a request that does not meet it is rejected; see also ``delta0``.
-    - ``noise_enters="step"`` and ``calibration="lamri_view"`` are ``heuristic``.
-
-    Example:
-        >>> from dfl_unlearn import ForgetRequest, PeerData, RrDu, simulate, unlearn
-        >>> data = PeerData.load("digits", peers=4)
-        >>> run = simulate("ring", data, "logistic", rounds=2)
-        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), RrDu(hops=20))
-        >>> outcome.certificate.status, outcome.cost.hops
-        ('certified', 20)
+    **Precision.** Clipping and noise use float64. The default steps, which are
+    post-processing, use training's dtype and device. Other steps stay in float64, as do
+    linearized networks, ``sgc`` and ridge classifiers. Messages count the token's
+    precision.
     """
 
-    __doc__ = f"{cleandoc(str(__doc__))}\n\n{getdoc(RrDuFields)}"
+    # The hyperparameters are described where they are declared, and shown first.
+    __doc__ = cleandoc(str(__doc__)).replace(
+        "Example:", f"{getdoc(RrDuFields)}\n\nExample:"
+    )
 
     @property
     def supports(self) -> ProtocolSupport:
