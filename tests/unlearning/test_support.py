@@ -17,6 +17,7 @@ from dfl_unlearn import (
     SimulationConfig,
     unlearn,
 )
+from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.unlearning.compatibility import check_training_supported
 from dfl_unlearn.unlearning.support import support_of
@@ -67,6 +68,12 @@ def test_a_custom_protocol_can_refuse_local_layers_and_statistics(monkeypatch):
 
 @pytest.mark.parametrize("kind", [NewtonFisher, RrDu])
 def test_the_help_describes_every_hyperparameter(kind):
-    assert [
+    undescribed = {
         f.name for f in fields(kind) if f"\n    {f.name}: " not in getdoc(kind)
-    ] == []
+    }
+    assert undescribed == earlier_names(kind)
+
+
+@pytest.mark.parametrize("kind", [NewtonFisher, RrDu])
+def test_the_help_gives_the_hyperparameters_before_the_example(kind):
+    assert getdoc(kind).index("    epsilon: ") < getdoc(kind).index(">>> ")
