@@ -19,7 +19,6 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 __all__ = [
     "auc",
-    "best_balanced_accuracy",
     "entropy",
     "jensen_shannon",
     "kullback_leibler",
@@ -134,24 +133,6 @@ def tpr_at_fpr(members: ArrayLike, nonmembers: ArrayLike, fpr: float) -> Floats:
         return np.ones(inside.shape[:-1])
     # The threshold is the highest non-member score that must be rejected.
     return np.asarray((inside > outside[..., allowed, None]).mean(axis=-1))
-
-
-def best_balanced_accuracy(members: ArrayLike, nonmembers: ArrayLike) -> float:
-    """Return the highest balanced accuracy over all thresholds.
-
-    Args:
-        members: Scores, shape ``(K,)``; higher means more likely a member.
-        nonmembers: Scores, shape ``(L,)``.
-
-    Returns:
-        In [1/2, 1].
-    """
-    inside = np.sort(np.asarray(members, dtype=np.float64))
-    outside = np.sort(np.asarray(nonmembers, dtype=np.float64))
-    cuts = np.concatenate([inside, outside])
-    found = 1 - np.searchsorted(inside, cuts, side="left") / len(inside)
-    alarms = 1 - np.searchsorted(outside, cuts, side="left") / len(outside)
-    return float(max(0.5, ((1 + found - alarms) / 2).max()))
 
 
 def kullback_leibler(p: ArrayLike, q: ArrayLike) -> Floats:

@@ -10,7 +10,6 @@ from scipy.stats import norm
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     auc,
-    best_balanced_accuracy,
     entropy,
     jensen_shannon,
     kullback_leibler,
@@ -66,19 +65,18 @@ def test_an_area_has_the_known_digits_and_counts_ties_half():
 
 
 @pytest.mark.parametrize(
-    ("shift", "area", "accuracy", "found"),
+    ("shift", "area", "found"),
     [
-        (0.5, 0.638163, 0.598706, 0.033899),
-        (1.0, 0.760250, 0.691462, 0.092362),
-        (2.0, 0.921350, 0.841345, 0.372081),
+        (0.5, 0.638163, 0.033899),
+        (1.0, 0.760250, 0.092362),
+        (2.0, 0.921350, 0.372081),
     ],
 )
-def test_shifted_normals_have_their_closed_forms(shift, area, accuracy, found):
+def test_shifted_normals_have_their_closed_forms(shift, area, found):
     # The quantiles of a normal stand for a sample; their step is 1/20,000.
     others = norm.ppf((np.arange(20_000) + 0.5) / 20_000)
     members = others + shift
     assert float(auc(members, others)) == pytest.approx(area, abs=2e-4)
-    assert best_balanced_accuracy(members, others) == pytest.approx(accuracy, abs=2e-4)
     assert float(tpr_at_fpr(members, others, 0.01)) == pytest.approx(found, abs=4e-4)
     assert norm.cdf(shift / math.sqrt(2)) == pytest.approx(area, abs=5e-7)
 
@@ -87,8 +85,6 @@ def test_shifted_normals_have_their_closed_forms(shift, area, accuracy, found):
 def test_rates_equal_the_loop_over_thresholds(members, others, fpr):
     expected = oracle.tpr_at_fpr(members, others, fpr)
     assert float(tpr_at_fpr(members, others, fpr)) == pytest.approx(expected)
-    expected = oracle.balanced_accuracy(members, others)
-    assert best_balanced_accuracy(members, others) == pytest.approx(expected)
 
 
 def test_fewer_than_a_hundred_others_allow_no_false_alarm_at_one_percent():

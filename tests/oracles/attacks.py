@@ -32,15 +32,6 @@ def tpr_at_fpr(members, others, fpr):
     return best
 
 
-def balanced_accuracy(members, others):
-    best = 0.5
-    for cut in [*members, *others]:
-        found = sum(x >= cut for x in members) / len(members)
-        kept = sum(x < cut for x in others) / len(others)
-        best = max(best, (found + kept) / 2)
-    return best
-
-
 def kl(p, q):
     return sum(a * (math.log(a) - math.log(b)) for a, b in zip(p, q, strict=True))
 
