@@ -10,36 +10,19 @@ from typing import ClassVar
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.texts import Encoded
-from dfl_unlearn.language.training.forget_retain_objectives import (
-    forget_and_retain_objectives,
-)
+from dfl_unlearn.language.training.forget_retain_objectives import ForgetRetainMethod
 from dfl_unlearn.language.training.losses import (
     answer_cross_entropy,
     answer_kl_divergence,
 )
-from dfl_unlearn.language.training.shared_loop import (
-    RETAINS,
-    TextStep,
-    TextSteps,
-    follow,
-)
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
-from dfl_unlearn.unlearning.single_model.interface import (
-    LocalOutcome,
-    LocalTask,
-    TaskPart,
-    methods,
-)
-from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.workspace import LocalWork
+from dfl_unlearn.language.training.shared_loop import TextStep, TextSteps
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 
 @methods.register("kl-min")
 @dataclass(frozen=True, kw_only=True)
-class KlMin:
+class KlMin(ForgetRetainMethod):
     """Gradient ascent with a KL penalty on the retain set; no certificate.
 
     Attributes:
@@ -50,7 +33,7 @@ class KlMin:
     steps: TextSteps = field(default_factory=TextSteps)
     retain_weight: float = 1.0
 
-    uses: ClassVar[frozenset[TaskPart]] = RETAINS
+    retain_optional: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -67,18 +50,3 @@ class KlMin:
 
     def _retain_term(self, step: TextStep, batch: Encoded) -> Tensor:
         return answer_kl_divergence(step.reference(batch), step.logits(batch), batch)
-
-    @property
-    def optimizer(self) -> LocalOptimizer:
-        """The optimizer used when the method runs alone."""
-        return self.steps.optimizer
-
-    def objectives(self, work: LocalWork) -> Objectives:
-        """Return the forget and retain objectives, for ``dual-optim``."""
-        return forget_and_retain_objectives(
-            self, work, forget_term=self._forget_term, retain_term=self._retain_term
-        )
-
-    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the steps."""
-        return follow(self, task, rng)

@@ -15,22 +15,14 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.texts import Encoded
-from dfl_unlearn.language.training.forget_retain_objectives import (
-    forget_and_retain_objectives,
-)
+from dfl_unlearn.language.training.forget_retain_objectives import ForgetRetainMethod
 from dfl_unlearn.language.training.losses import hidden_state_mse
-from dfl_unlearn.language.training.shared_loop import (
-    RETAINS,
-    TextStep,
-    TextSteps,
-    follow,
-)
+from dfl_unlearn.language.training.shared_loop import TextStep, TextSteps, follow
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
-    TaskPart,
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
@@ -39,7 +31,7 @@ from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 @methods.register("rmu")
 @dataclass(frozen=True, kw_only=True)
-class Rmu:
+class Rmu(ForgetRetainMethod):
     """Representation misdirection on the forget set; no certificate.
 
     Attributes:
@@ -60,7 +52,7 @@ class Rmu:
     scale: float = 6.0
     retain_weight: float = 1.0
 
-    uses: ClassVar[frozenset[TaskPart]] = RETAINS
+    retain_optional: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -82,21 +74,14 @@ class Rmu:
         target = self.scale * (drawn / drawn.norm()).to(hidden)
         return hidden_state_mse(hidden, target, gone)
 
-    def _retain_term(self, step: TextStep, kept: Encoded) -> Tensor:
-        before = step.hidden_before(kept, self.layer)
-        return hidden_state_mse(step.hidden(kept, self.layer), before, kept)
-
-    @property
-    def optimizer(self) -> LocalOptimizer:
-        """The optimizer used when the method runs alone."""
-        return self.steps.optimizer
+    def _retain_term(self, step: TextStep, batch: Encoded) -> Tensor:
+        before = step.hidden_before(batch, self.layer)
+        return hidden_state_mse(step.hidden(batch, self.layer), before, batch)
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
         work.mask = self._trained_mask(work.task).to(work.flat.device)
-        return forget_and_retain_objectives(
-            self, work, forget_term=self._forget_term, retain_term=self._retain_term
-        )
+        return super().objectives(work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps.
