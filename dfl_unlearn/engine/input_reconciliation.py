@@ -217,15 +217,6 @@ def check_batches(data: PeerData, model: FlatModel, config: SimulationConfig) ->
         )
 
 
-def warn_of_legacy_aggregation(config: SimulationConfig) -> None:
-    """Announce that a new run inherits the faults of a stored run's settings."""
-    if config.legacy_aggregation:
-        _log.warning(
-            "config.legacy_aggregation: is True, so this run differs from FedAvg as "
-            "in version 0.3.0; use replace(config, legacy_aggregation=False)"
-        )
-
-
 def bind_topology_schedule(
     config: SimulationConfig, topology: Topology
 ) -> SimulationConfig:

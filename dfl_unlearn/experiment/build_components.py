@@ -25,6 +25,7 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.earlier_models import with_rules_of_the_release
 from dfl_unlearn.experiment.in_memory_inputs import (
     LOADED_DATA,
     LOADED_TOPOLOGY,
@@ -35,24 +36,15 @@ from dfl_unlearn.experiment.in_memory_inputs import (
 from dfl_unlearn.experiment.joins_and_requests import check_events, check_request_round
 from dfl_unlearn.experiment.schema import TopologySection
 from dfl_unlearn.models.as_model import as_model
-from dfl_unlearn.models.column_targets import with_column_targets
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.reporting.results.missing_results import is_refusal
-from dfl_unlearn.simulation.folder.model_manifest import with_rules_of_0_3
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.load_and_save import load_topology
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    VERSION_0_5,
-    VERSION_0_6,
-    active_release,
-    uses_algorithms_of_0_3,
-)
 from dfl_unlearn.unlearning.arguments import warn_of_ambiguities
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
@@ -86,16 +78,7 @@ def build_parts(
     data = _with_backdoor_and_features(experiment, data)
     if experiment.model.use == OBJECT:
         given = held_object("model", experiment.model)
-        if uses_algorithms_of_0_3():  # a case of a sweep that passed flat targets
-            given = with_rules_of_0_3(with_column_targets(given, ()), data)
-        if active_release() <= VERSION_0_6 and isinstance(given, FlatModel):
-            given = given.with_accuracy_of_0_6()
-        if active_release() <= VERSION_0_5 and isinstance(given, FlatModel):
-            given = given.with_inputs_of_0_5()
-        elif active_release() <= VERSION_0_6 and isinstance(given, FlatModel):
-            given = given.with_inputs_of_0_6()
-        if active_release() <= VERSION_0_4 and isinstance(given, FlatModel):
-            given = given.without_stored_start().with_whole_batches()
+        given = with_rules_of_the_release(given, data)
         data = float_labels_to_classes(given, data)
         # Such a pair may not fit in other ways, but fails only when its case begins.
         model = copy(given if owner_refusal(data, given) else as_model(given, data))

@@ -14,7 +14,7 @@ from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.input_reconciliation import check_owners
-from dfl_unlearn.engine.rounds.update_weights import with_legacy_aggregation
+from dfl_unlearn.engine.rounds.earlier_aggregation import with_legacy_aggregation
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,

@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.language.earlier_adapters import trained_in_0_6
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.rng import RngTree
 
@@ -123,21 +124,13 @@ def trainable_adapter(network: nn.Module, *, as_in_0_6: bool) -> nn.Module:
     adapted = copy.deepcopy(network, shared)
     if as_in_0_6 or not adapted_layers(network):
         for name, parameter in adapted.named_parameters():
-            parameter.requires_grad_(_trained_in_0_6(name))
+            parameter.requires_grad_(trained_in_0_6(name))
     elif _is_set_up_for_training(network):
         for parameter in network.parameters():
             shared[id(parameter)].requires_grad_(parameter.requires_grad)
     else:
         _unfreeze_as_configured(adapted)
     return adapted
-
-
-def trains_only_factors(adapted: nn.Module) -> bool:
-    """Return whether exactly the factors A and B train, as in version 0.6.0."""
-    return all(
-        parameter.requires_grad == _is_factor(name) == _trained_in_0_6(name)
-        for name, parameter in adapted.named_parameters()
-    )
 
 
 def layer_scales(adapted: nn.Module) -> dict[str, float]:
@@ -159,14 +152,6 @@ def adapted_layers(network: nn.Module) -> list[Any]:
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     return [part for part in network.modules() if isinstance(part, BaseTunerLayer)]
-
-
-def _is_factor(name: str) -> bool:
-    return "lora_A" in name or "lora_B" in name
-
-
-def _trained_in_0_6(name: str) -> bool:
-    return "lora_" in name or "modules_to_save" in name
 
 
 def own_parameters(layer: Any) -> dict[str, nn.Parameter]:

@@ -8,7 +8,6 @@ of a text's answer.
 import copy
 import json
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -36,13 +35,18 @@ from dfl_unlearn.language.adapters import (
     unfreeze_and_merge_residuals,
     with_adapter_merged,
 )
+from dfl_unlearn.language.earlier_inputs import (
+    encoded_or_refusal,
+    encoder_of_0_5,
+    network_of_0_6,
+)
 from dfl_unlearn.language.generation import (
     Continuation,
     generate_greedy,
     prompt_batches,
     warn_of_cut_answers,
 )
-from dfl_unlearn.language.model_loading import LOADED_OTHERWISE_IN_0_6, network_of_0_6
+from dfl_unlearn.language.model_loading import LOADED_OTHERWISE_IN_0_6
 from dfl_unlearn.language.text_loss import TextLossModule, vocabulary_size
 from dfl_unlearn.language.text_records import QAPair, Text
 from dfl_unlearn.language.texts import Encoded, Encoder
@@ -110,7 +114,7 @@ class LanguageModel(ModelWithData):
             validate.one_of(get_args(Saw), saw=saw)
         self.texts = tuple(texts)
         self.encoder = encoder
-        encoded, refusal = _encoded_or_refusal(encoder, self.texts)
+        encoded, refusal = encoded_or_refusal(encoder, self.texts)
         super().__init__(
             TextLossModule(_copy_without_dropout(network), encoded),
             _identity_loss,
@@ -460,26 +464,6 @@ class LanguageModel(ModelWithData):
         copied = TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
         copied.refusal = reader.refusal
         return copied
-
-
-def _encoded_or_refusal(
-    encoder: Encoder, texts: Sequence[Text]
-) -> tuple[Encoded | None, Exception | None]:
-    """Return the encoded texts, and the error if only earlier rules encode them."""
-    if not texts:
-        return None, None
-    try:
-        return encoder.encode(texts), None
-    except Exception as error:  # a chat template may fail in any way
-        for earlier in (replace(encoder, as_in_0_6=True), encoder_of_0_5(encoder)):
-            with suppress(Exception):
-                return earlier.encode(texts), error
-        raise
-
-
-def encoder_of_0_5(encoder: Encoder) -> Encoder:
-    """Return the encoder that the same arguments gave up to version 0.5.0."""
-    return replace(encoder, chat=bool(encoder.chat), by_hand=True)
 
 
 def _copy_without_dropout(network: nn.Module) -> nn.Module:

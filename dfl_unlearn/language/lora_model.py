@@ -22,11 +22,12 @@ from dfl_unlearn.language.adapters import (
     layer_scales,
     prepare_for,
     trainable_adapter,
-    trains_only_factors,
     with_new_adapter,
 )
 from dfl_unlearn.language.dependencies import check_installed
-from dfl_unlearn.language.language_model import LanguageModel, encoder_of_0_5
+from dfl_unlearn.language.earlier_adapters import trains_only_factors
+from dfl_unlearn.language.earlier_inputs import encoder_of_0_5
+from dfl_unlearn.language.language_model import LanguageModel
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.text_records import Text
 from dfl_unlearn.language.texts import Encoder

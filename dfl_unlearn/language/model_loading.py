@@ -100,26 +100,9 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
         # The base's config.json may lie beside an adapter; a whole model has weights.
         has_weights = any(_has_file(spec, name) for name in _WEIGHT_FILES)
         is_adapter &= not (has_weights and _has_file(spec, "config.json"))
-    load = _load_adapter if is_adapter else load_with
+    load = load_adapter if is_adapter else load_with
     network, tokenizer = load(AutoModelForCausalLM, spec)
     return network, Encoder(tokenizer, chat=Encoder(tokenizer).uses_chat)
-
-
-def network_of_0_6(spec: ModelSpec) -> nn.Module | None:
-    """Return an adapter on the base that version 0.6.0 chose; None if that fails."""
-    from transformers import AutoModelForCausalLM
-
-    try:
-        if spec.source == "hub":
-            return load_with(AutoModelForCausalLM, spec)[0]
-        return _load_adapter(AutoModelForCausalLM, spec, as_in_0_6=True)[0]
-    except (InputFileError, RuntimeError) as error:
-        _log.warning(
-            "the base model that version 0.6.0 chose cannot be loaded, so the run gets "
-            "the one that the adapter names: %s",
-            error,
-        )
-        return None
 
 
 def _has_file(spec: ModelSpec, name: str) -> bool:
@@ -134,7 +117,7 @@ def _has_file(spec: ModelSpec, name: str) -> bool:
         return False
 
 
-def _load_adapter(
+def load_adapter(
     kind: Any, spec: ModelSpec, *, as_in_0_6: bool = False
 ) -> tuple[nn.Module, Any]:
     """Return the base model that an adapter of peft names, with that adapter."""

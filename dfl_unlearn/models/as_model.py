@@ -339,3 +339,8 @@ def _wrap_with_inferred_loss(
         "one output" if single else f"{shape[0]} outputs",
     )
     return FlatModel.from_module(module, loss)
+
+
+def is_custom_module(model: FlatModel) -> bool:
+    """Return whether a model wraps a user's module, which no recipe rebuilds."""
+    return (type(model) is FlatModel or model.generates) and model.recipe is None

@@ -30,12 +30,12 @@ from dfl_unlearn.engine.input_reconciliation import (
     check_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
-    warn_of_legacy_aggregation,
     warn_of_other_owners,
 )
 from dfl_unlearn.engine.kernels.augmentation import check_augmentation
 from dfl_unlearn.engine.personal_layers import unaveraged_layer_slices
 from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.earlier_aggregation import warn_of_legacy_aggregation
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     DeferredHistory,
     History,

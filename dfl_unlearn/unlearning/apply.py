@@ -129,7 +129,9 @@ from dfl_unlearn.unlearning.storage.attempt_folders import (
     OutcomeFolder,
     assign_request_id,
 )
-from dfl_unlearn.unlearning.storage.legacy_shared_noise import downgrade_if_noise_shared
+from dfl_unlearn.unlearning.storage.earlier_shared_noise import (
+    downgrade_if_noise_shared,
+)
 from dfl_unlearn.unlearning.summary.accuracy_loss import add_accuracy_loss_note
 from dfl_unlearn.unlearning.support import support_of
 from dfl_unlearn.unlearning.tuned_settings import with_tuning_assumption

@@ -193,7 +193,7 @@ def test_a_request_whose_algorithm_is_gone_is_not_replayed(release, name):
 def test_measurements_reveal_a_changed_algorithm_that_is_not_listed(
     release, name, monkeypatch
 ):
-    target = "dfl_unlearn.unlearning.protocol_json.is_retired"
+    target = "dfl_unlearn.unlearning.earlier_algorithms.is_retired"
     monkeypatch.setattr(target, lambda *_, **__: False)
     folder = Path("runs", name)
     (folder / "state/final.safetensors").unlink()

@@ -20,8 +20,10 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.experiment.sweeps.case_input_digests import _released_digests
-from dfl_unlearn.experiment.sweeps.released_digests import ReleasedDigester
+from dfl_unlearn.experiment.sweeps.earlier_digests import (
+    ReleasedDigester,
+    released_digests,
+)
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3, with_earlier_rules
 
@@ -133,12 +135,10 @@ def test_only_runs_of_0_3_0_hold_unused_statistics(tmp_path, wrapped, earlier):
 def test_data_keep_the_digest_that_stored_benchmarks_have():
     x, y = torch.arange(40.0).view(20, 2), torch.arange(20) % 2
     data = PeerData.from_tensors([(x[:7], y[:7]), (x[7:], y[7:])], (x, y))
-    assert "528a2915b1de8f6d" in _released_digests(
-        data
-    )  # as 0.2.0 and 0.3.0 compute it
+    assert "528a2915b1de8f6d" in released_digests(data)  # as 0.2.0 and 0.3.0 compute it
     table = pd.DataFrame({"kind": list("abc" * 20), "y": [0, 1] * 30})
     data = PeerData.from_table(table, "y", peers=3, one_hot=True)
-    assert "e5f7c73a601a0f8e" in _released_digests(data)
+    assert "e5f7c73a601a0f8e" in released_digests(data)
 
 
 @pytest.mark.long

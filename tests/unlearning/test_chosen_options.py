@@ -33,7 +33,8 @@ READ_THE_RELEASE = {
     # They resolve a protocol's options.
     "chosen_options.chosen_earlier_steps",
     "chosen_options.completed_options",
-    "correction_solvers.subsamples_by_default",
+    "earlier_choice.earlier_solver",
+    "earlier_subsampling.release_solves_in_full",
     "fast_retrain.chosen_options",
     "one_shot_newton.chosen_options",
     "walk_planning.chosen_token_options",
@@ -42,13 +43,13 @@ READ_THE_RELEASE = {
     "benchmark._points",
     "config_files._expand_converge_setting",
     "config_files._resolved_keywords",
-    "network_defaults._declared",
+    "earlier_defaults.declared_for_networks",
     "network_defaults._stands_for_its_name",
     "projected_ascent.search_space",
     "search_spaces._targets",
     # They give every protocol, also a user's, its inputs and its kernel.
     "batch_gradients.computes_in_c",
-    "build_components.build_parts",
+    "earlier_models.with_rules_of_the_release",
     "runner._run_missing_stages",
     "table_statistics.with_statistics_for",
     # They store the release, or pass it on.

@@ -119,7 +119,7 @@ def read_csv(
     table = pa.table({x: found.get(x, cells[k]) for x, k in zip(taken, used)})  # noqa: B905
     frame = table.to_pandas(types_mapper=_WITH_GAPS.get).set_axis(lines, axis=0)
     if legacy:
-        from dfl_unlearn.data.formats.csv_legacy import with_legacy_types
+        from dfl_unlearn.data.formats.earlier_csv_types import with_legacy_types
 
         written = {name: cells[k] for name, k in zip(taken, used, strict=True)}
         usual = "," if separator != "," and "." not in body else "."

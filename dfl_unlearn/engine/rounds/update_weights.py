@@ -12,7 +12,6 @@ peers' statistics. Elsewhere a factor above 1 could make a variance negative.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -45,7 +44,7 @@ class UpdateWeights:
     ) -> None:
         """Take the weights w of all N peers; see also ``forms_exact_mean``."""
         self._weights = weights
-        self.on_updates = _weighs_updates(config)
+        self.on_updates = weighs_updates(config)
         self.personal: list[slice] = []
         self._unscaled: list[slice] = []
         self.normalizes = False
@@ -104,24 +103,7 @@ def forms_exact_mean(
     return network.server or bool(np.isclose(network.weights.data, 1 / n).sum() == n**2)
 
 
-def aggregation_has_changed(config: SimulationConfig, model: FlatModel) -> bool:
-    """Return whether ``legacy_aggregation`` can affect a run or its retraining."""
-    return bool(
-        isinstance(config.trainer, ClientSampling)
-        or config.local_layers
-        or (model.statistics and _weighs_updates(config))
-    )
-
-
-def with_legacy_aggregation(
-    config: SimulationConfig, model: FlatModel
-) -> SimulationConfig:
-    """Return the settings with the meaning that they had up to version 0.3.0."""
-    if aggregation_has_changed(config, model):
-        return replace(config, legacy_aggregation=True)
-    return config
-
-
-def _weighs_updates(config: SimulationConfig) -> bool:
+def weighs_updates(config: SimulationConfig) -> bool:
+    """Return whether a peer's weight scales its update instead of its gradients."""
     # Steps in external code have no gradient to weight.
     return config.peer_weighting == "updates" or not config.local.known

@@ -15,7 +15,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.refutation import claims_exactness
-from dfl_unlearn.evaluation.twin.earlier_requests import repeat_history
+from dfl_unlearn.evaluation.twin.repeated_requests import repeat_history
 from dfl_unlearn.evaluation.twin.repetition import (
     repeat_on_twin,
     repeat_protocol,

@@ -6,15 +6,10 @@
 import copy
 import logging
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
-from itertools import chain, product
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -26,14 +21,10 @@ from dfl_unlearn.data.peer_data import PeerData, with_sorted_lists
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.experiment import Experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import object_key, object_keys
+from dfl_unlearn.experiment.sweeps.earlier_digests import released_digests
+from dfl_unlearn.experiment.sweeps.input_digest import input_digest
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
-from dfl_unlearn.experiment.sweeps.released_digests import (
-    VERSIONS,
-    ReleasedDigester,
-    StructureDigester,
-)
-from dfl_unlearn.experiment.sweeps.user_code_digest import MakeDigester, source_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import reset_parameters
 from dfl_unlearn.registry import ADDED_NAMES, is_ours
@@ -74,11 +65,11 @@ def input_digests(inputs: Inputs, root: Path | None = None) -> Inputs:
     An unchanged input keeps the digest that an earlier version recorded in ``root``.
     """
     distinct = {key: held for case in inputs.values() for key, held in case.items()}
-    digests = {key: _digest(held) for key, held in distinct.items()}
+    digests = {key: input_digest(held) for key, held in distinct.items()}
     if root is not None:
         for key, stored in _recorded_digests(root, distinct).items():
             held = distinct[key]
-            released = _released_digests(held, _stored_draws(root, key, held))
+            released = released_digests(held, _stored_draws(root, key, held))
             if stored != digests[key] and stored in released:
                 digests[key] = stored
     return {name: {key: digests[key] for key in case} for name, case in inputs.items()}
@@ -159,7 +150,7 @@ def with_original_order(root: Path, objects: Mapping[str, Any]) -> dict[str, Any
     for key, stored in _recorded_digests(root, listed).items():
         if stored not in _all_digests(objects[key]):
             earlier = with_sorted_lists(objects[key])
-            if stored in _released_digests(earlier):
+            if stored in released_digests(earlier):
                 _log.warning("%s: its lists stay sorted, as in the folder's cases", key)
                 restored[key] = earlier
     return restored
@@ -172,29 +163,8 @@ def _recorded_digests(root: Path, objects: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _all_digests(held: object) -> Iterator[str]:
-    yield _digest(held)
-    yield from _released_digests(held)
-
-
-def _released_digests(held: object, draws: Iterable[Tensor] = ()) -> Iterator[str]:
-    """Yield what earlier versions may have recorded for an object, newest first.
-
-    They hashed a model's initial weights; ``draws`` are those of other processors.
-    """
-    if isinstance(held, FlatModel):
-        if held.differs_from_0_6():
-            with suppress(ValueError):  # that version may have failed on its texts
-                yield _digest(held.with_inputs_of_0_6())
-        held = held.with_inputs_of_0_5()
-    for start in chain([None], draws):
-        yield _digest(held, StructureDigester, start)
-        earlier = held.without_stored_start() if isinstance(held, FlatModel) else held
-        for frozen, version in product((True, False), VERSIONS):
-            digester = partial(ReleasedDigester, version=version, frozen_notes=frozen)
-            if version == "0.2.0" and isinstance(held, PeerData):
-                yield _digest(_as_in_0_2(held), digester)
-            else:
-                yield _digest(earlier, digester, start)
+    yield input_digest(held)
+    yield from released_digests(held)
 
 
 def _stored_draws(root: Path, key: str, model: object) -> Iterator[Tensor]:
@@ -211,36 +181,6 @@ def _stored_draws(root: Path, key: str, model: object) -> Iterator[Tensor]:
             if relative_distance(stored, drawn) <= _ROUNDING:
                 yield stored
                 return
-
-
-def _as_in_0_2(data: PeerData) -> PeerData:
-    """Return the data without the options that restore that version's behaviour."""
-    if data.recipe is None:
-        in_order = np.array_equal(data.origin, data.source_records.train_origin)
-        if in_order and data.ids is None:
-            # Overlapping subsets had a position for each copy of a sample.
-            origin = np.arange(len(data.origin))
-            records = replace(data.source_records, train_origin=origin)
-            data = replace(data, origin=origin, records=records)
-        return data
-    recipe = {key: x for key, x in data.recipe.items() if key != "legacy"}
-    options = recipe["dataset_options"].items()
-    recipe["dataset_options"] = {key: x for key, x in options if key != "legacy_cells"}
-    return replace(data, recipe=recipe)
-
-
-def _digest(
-    held: object, digester: MakeDigester | None = None, start: Tensor | None = None
-) -> str:
-    digest = partial(source_digest, digester=digester)
-    if isinstance(held, nn.Module):
-        return f"{digest(held, weights=False)}/{digest(held)}"
-    if not isinstance(held, FlatModel):
-        return digest(held)
-    model = digest(held, weights=False)  # its module's own weights may be unused
-    if digester is None:
-        return model
-    return digest((model, held.initial(RngTree(0)) if start is None else start))
 
 
 def _stored_digests(root: Path) -> Inputs:

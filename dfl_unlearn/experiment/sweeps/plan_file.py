@@ -24,12 +24,12 @@ from dfl_unlearn.experiment import Experiment, read_experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs, inputs_of
-from dfl_unlearn.experiment.sweeps.object_options import differing_options
-from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep, case_name_of_config
-from dfl_unlearn.experiment.sweeps.released_names import (
+from dfl_unlearn.experiment.sweeps.earlier_names import (
     with_recorded_methods,
     with_recorded_names,
 )
+from dfl_unlearn.experiment.sweeps.object_options import differing_options
+from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep, case_name_of_config
 from dfl_unlearn.reporting.results.sweep_cases import (
     CASES,
     PLAN_FORMAT,

@@ -29,7 +29,8 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER
 from dfl_unlearn.unlearning.contracts import Outcome, label_of
 from dfl_unlearn.unlearning.cost import Cost, ignores_schedule
-from dfl_unlearn.unlearning.protocol_json import is_retired, protocol_of
+from dfl_unlearn.unlearning.earlier_algorithms import is_retired
+from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.storage.stored_notes import stored_notes
 from dfl_unlearn.unlearning.support import support_of
 

@@ -25,13 +25,13 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     WORLDS,
 )
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, storable_row
+from dfl_unlearn.reporting.results.earlier_training_rows import rows_of_stored_training
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     protocol_names_by_row,
     row_names_differ,
 )
-from dfl_unlearn.reporting.results.sweep_training import rows_of_stored_training
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.tracing.reach_time_summary import UNRECORDED
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS

@@ -11,7 +11,7 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, tra
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.update_weights import (
+from dfl_unlearn.engine.rounds.earlier_aggregation import (
     aggregation_has_changed,
     with_legacy_aggregation,
 )

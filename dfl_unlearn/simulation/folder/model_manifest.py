@@ -11,7 +11,6 @@ from typing import Any, get_args
 import torch
 from torch import Tensor, nn
 
-from dfl_unlearn.data.float_labels import distinct_integer_targets, original_label_range
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import (
@@ -20,7 +19,7 @@ from dfl_unlearn.errors import (
     MissingInputError,
     StoreCorruptError,
 )
-from dfl_unlearn.models.as_model import as_model
+from dfl_unlearn.models.as_model import as_model, is_custom_module
 from dfl_unlearn.models.column_targets import with_column_targets
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
@@ -31,20 +30,16 @@ from dfl_unlearn.models.linearized_model import (
     Origin,
     implied_weight_provenance,
 )
-from dfl_unlearn.models.modules.adapters import adapters_need_config, is_adapter
-from dfl_unlearn.models.modules.earlier_rules import (
-    VERSION_0_3,
-    follows_present_rules,
-    with_earlier_rules,
-)
+from dfl_unlearn.models.modules.adapters import is_adapter
+from dfl_unlearn.models.modules.earlier_rules import follows_present_rules
 from dfl_unlearn.models.modules.output_to_logits import has_selected_logits
-from dfl_unlearn.models.modules.running_statistics import layers_with_unused_statistics
-from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.modules.validation import has_dropout
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.simulation.folder.config_and_request_json import (
-    request_from_dict,
-    request_to_dict,
+from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
+from dfl_unlearn.simulation.folder.earlier_models import (
+    has_corrected_layers,
+    on_remaining_graph,
+    with_stored_module_rules,
 )
 from dfl_unlearn.simulation.folder.feature_verification import read_verified_tensors
 from dfl_unlearn.simulation.folder.format_version import (
@@ -79,7 +74,7 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
         start["params"] = model.start
         origin = implied_weight_provenance(model.condition)
         if (
-            not _is_custom_module(model) or origin == "these_data"
+            not is_custom_module(model) or origin == "these_data"
         ):  # otherwise the module states it
             start["origin"] = _encode_origin(origin)
     if model.keeps_start:  # 16 bits widen exactly
@@ -99,7 +94,7 @@ def module_rules_entry(model: FlatModel) -> dict[str, Any]:
         prompt[INPUTS_CORRECTED] = True
     if model.accumulates or prompt:
         return ({ACCUMULATES: True} if model.accumulates else {}) | prompt
-    if not _is_custom_module(model) or model.follows_earlier_rules:
+    if not is_custom_module(model) or model.follows_earlier_rules:
         return {}
     module = next(model.modules())[1]
     differs = (
@@ -110,27 +105,9 @@ def module_rules_entry(model: FlatModel) -> dict[str, Any]:
         or any(map(is_adapter, module.modules()))
     )
     column = {COLUMN: list(model.column_targets)} if model.column_targets else {}
-    corrected = follows_present_rules(module) and _has_corrected_layers(module)
+    corrected = follows_present_rules(module) and has_corrected_layers(module)
     marks = {LAYERS: corrected, NO_CLASS_SCORES: model.lacks_class_scores}
     return {RULES: bool(differs), **column, **{k: True for k in marks if marks[k]}}
-
-
-def with_rules_of_0_3(model: Any, data: PeerData) -> Any:
-    """Mark a user's module or model that version 0.3.0 may have treated otherwise."""
-    wrapped = isinstance(model, FlatModel) and _is_custom_module(model)
-    module = next(model.modules())[1] if wrapped else model
-    if not isinstance(module, nn.Module):
-        return model
-    renumbered = original_label_range(data) or distinct_integer_targets(data)
-    if not (renumbered or _has_corrected_layers(module)):
-        return model
-    if wrapped:
-        return model.with_rules_of_0_3()
-    return with_earlier_rules(unwrap_module(module), VERSION_0_3)
-
-
-def _has_corrected_layers(module: nn.Module) -> bool:
-    return adapters_need_config(module) or bool(layers_with_unused_statistics(module))
 
 
 def graph_entry(model: FlatModel | None) -> dict[str, Any]:
@@ -139,19 +116,6 @@ def graph_entry(model: FlatModel | None) -> dict[str, Any]:
         return {}
     removed = [request_to_dict(request) for request in model.removed]
     return {GRAPH: {"removed": removed, "fingerprint": model.contents_digest()}}
-
-
-def _on_remaining_graph(model: FlatModel, entry: Mapping[str, Any]) -> FlatModel:
-    """Apply the graph requests of a folder of format 5, and verify what remains."""
-    if isinstance(model, ModelOnGraph):
-        remaining = model.with_removed([*map(request_from_dict, entry["removed"])])
-        if remaining.graph_fingerprint() == entry["fingerprint"]:
-            return remaining
-    raise DataMismatchError(
-        "model: must be a GNN on the run's graph, got another graph or model; pass "
-        "that of peers_of, with the same owners and node indices. Only the forgotten "
-        "nodes, edges and features may differ"
-    )
 
 
 def read_model(
@@ -163,13 +127,7 @@ def read_model(
     """Rebuild a run's model with its original initial parameters."""
     recipe = manifest["model"]
     start = read_verified_tensors(folder, START, manifest.get("start"))
-    if recipe is None and RULES not in manifest:
-        if isinstance(model, nn.Module):
-            model = with_earlier_rules(unwrap_module(model))
-        elif isinstance(model, FlatModel) and _is_custom_module(model):
-            model = model.with_earlier_rules()
-    elif recipe is None and LAYERS not in manifest:
-        model = with_rules_of_0_3(model, data)
+    model = with_stored_module_rules(model, manifest, data)
     if isinstance(model, FlatModel):
         model = _with_stored_prompt(model, manifest)
     if isinstance(model, FlatModel) and NO_CLASS_SCORES not in manifest:
@@ -184,11 +142,11 @@ def read_model(
     if ACCUMULATES not in manifest:
         found = found.with_whole_batches()
     if GRAPH in manifest and CONTENTS not in manifest["data"]:
-        found = _on_remaining_graph(found, manifest[GRAPH])
+        found = on_remaining_graph(found, manifest[GRAPH])
     if "params" not in start:  # version 0.1.0 always initialized at random
         return (
             found.starting_from(None)
-            if _is_custom_module(found)
+            if is_custom_module(found)
             else found.without_stored_start()
         )
     if found.reads_texts and found.start is not None and found.start.itemsize < 4:
@@ -263,10 +221,6 @@ def _encode_linearization(model: LinearizedModel) -> Tensor:
 
 def _encode_origin(origin: Origin) -> Tensor:
     return torch.tensor([get_args(Origin).index(origin)], dtype=torch.float64)
-
-
-def _is_custom_module(model: FlatModel) -> bool:
-    return (type(model) is FlatModel or model.generates) and model.recipe is None
 
 
 def _build_from_recipe(recipe: Mapping[str, Any] | None) -> FlatModel:

@@ -32,12 +32,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_5,
-    VERSION_0_6,
-    VERSION_0_7,
-    active_release,
-)
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_7, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, retain_set_only
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
@@ -76,9 +71,8 @@ from dfl_unlearn.unlearning.protocols.summed_steps.choice import (
     default_solver,
     token_can_walk,
     too_few_steps,
-    was_summed_in_0_5,
-    was_summed_in_0_6,
 )
+from dfl_unlearn.unlearning.protocols.summed_steps.earlier_choice import earlier_solver
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import EARLIER_STEPS, StepPlan
 from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
@@ -232,15 +226,12 @@ class FastRetrain(SupportAttributes):
         if _is_strongly_convex(run):
             return self._convex_options(run)
         solver = self.solver or ("token" if self.hops else None)
-        if solver is None and active_release() > VERSION_0_6:
+        solver = solver or earlier_solver(run)
+        if solver is None:
             solver, _ = default_solver(run)
             may_fall_back = solver == "summed" and active_release() > VERSION_0_7
             if may_fall_back and too_few_steps(run, self.earlier_steps):
                 solver = "gossip"
-        elif solver is None:
-            rules = {VERSION_0_5: was_summed_in_0_5, VERSION_0_6: was_summed_in_0_6}
-            was_summed = rules.get(active_release())
-            solver = "summed" if was_summed and was_summed(run) else "token"
         options: dict[str, Any] = {"solver": solver}
         if solver == "gossip":
             return options

@@ -57,7 +57,8 @@ from dfl_unlearn.unlearning.chosen_options import (
     with_options,
 )
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
-from dfl_unlearn.unlearning.protocol_json import check_not_retired, form_of
+from dfl_unlearn.unlearning.earlier_algorithms import check_not_retired
+from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 from dfl_unlearn.unlearning.storage.stored_notes import notes_to_json

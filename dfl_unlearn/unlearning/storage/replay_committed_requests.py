@@ -50,17 +50,12 @@ from dfl_unlearn.simulation.folder.run_io import (
     request_from_dict,
     stored_ledger_head,
 )
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5
 from dfl_unlearn.unlearning.apply import carried_out_again
-from dfl_unlearn.unlearning.chosen_options import choose_options, with_options
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
-from dfl_unlearn.unlearning.storage.attempt_folders import (
-    ALGORITHMS,
-    ATTEMPT,
-    TEST_DROPPED,
-    OutcomeFolder,
-)
+from dfl_unlearn.unlearning.earlier_algorithms import check_not_retired
+from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.storage.attempt_folders import TEST_DROPPED, OutcomeFolder
+from dfl_unlearn.unlearning.storage.earlier_samplers import possible_options
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
@@ -146,7 +141,7 @@ def compared_replay(
     check_not_erased(place)
     entry = found[-1]
     unverified, errors = [], []
-    for chosen in _possible_options(run, place, entry):
+    for chosen in possible_options(run, place, entry.at):
         try:
             outcome, verified = _replay_with(run, place, entry, chosen)
         except ReplayDivergedError as error:
@@ -158,28 +153,6 @@ def compared_replay(
     if not unverified:
         raise errors[0]
     return unverified[0], False
-
-
-def _possible_options(
-    run: TrainedRun, place: RunFolder, entry: CommittedRequest
-) -> list[dict[str, Any]]:
-    """Return the options that an attempt may have chosen, the likeliest first.
-
-    Version 0.5.0 did not store a token's sampler. It took ``per_peer`` if training used
-    the compiled kernel, unless the attempt's machine lacked a compiler.
-    """
-    attempt = place.read_json(f"{entry.at}/{ATTEMPT}")
-    protocol = protocol_of(attempt["protocol"])
-    stored = OutcomeFolder(place, entry.at).chosen_options(protocol)
-    if attempt.get(ALGORITHMS) != VERSION_0_5 or "sampler" in stored:
-        return [stored]
-    if choose_options(with_options(protocol, stored), run).get("sampler") != "per_peer":
-        return [stored]
-    kernel = read_manifest(place)["info"].get("arithmetic", {}).get("kernel")
-    samplers = ["per_hop", "per_peer"]
-    if kernel == "compiled" and not run.model.coupling:
-        samplers.reverse()
-    return [stored | {"sampler": sampler} for sampler in samplers]
 
 
 def _replay_with(

@@ -5,39 +5,26 @@ from typing import Any
 
 from dfl_unlearn._core.stated_options import as_stated, has_stated_options
 from dfl_unlearn.registry import required_field_names
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    VERSION_0_6,
-    active_release,
-)
-from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.earlier_defaults import (
+    declared_for_networks,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     can_stand_for_its_name,
     methods,
     uses_of,
 )
-from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 # An epoch has few steps at a small peer and many at a large one, so steps are limited.
 _STEPS = 20
-_MANIF_OF_0_6 = {
-    "network_steps": 40,
-    "network_settings": {
-        "neighbours_by": "input",
-        "w_steps": 1,
-        "optimizer": LocalOptimizer(kind="adam", learning_rate=0.005),
-        "epochs": 100,
-    },
-    "takes_means": False,
-}
 
 
 def with_network_settings(given: Any) -> Any:
     """Return a method, or that of a name, with the settings it has as a protocol."""
     method: Any = methods.build(given) if isinstance(given, str) else given
-    settings = _declared(method, "network_settings", None)
+    settings = declared_for_networks(method, "network_settings", None)
     if settings and (isinstance(given, str) or _stands_for_its_name(method)):
         return replace(method, **settings)
     return method
@@ -50,24 +37,17 @@ def network_fields(given: Any) -> dict[str, Any]:
         return {"method": method, "reentry": "rewind_network"}
     # Language methods count their own steps, and repeated training must be complete.
     unlimited = uses_of(method) & {"texts", "history"}
-    steps = None if unlimited else _declared(method, "network_steps", _STEPS)
+    steps = (
+        None if unlimited else declared_for_networks(method, "network_steps", _STEPS)
+    )
     return {
         "method": method,
         "reentry": "mean_delta",
         "budget": Budget(max_steps=steps),
         "gossip_rounds": None,
         "gossip_after": "train",
-        "lend_means": _declared(method, "takes_means", False),
+        "lend_means": declared_for_networks(method, "takes_means", False),
     }
-
-
-def _declared(method: object, name: str, default: Any) -> Any:
-    """Return what a method declares for networks, as of the release of a sweep."""
-    value = getattr(method, name, default)
-    is_inherited = isinstance(method, ManifSmc) and value is getattr(ManifSmc, name)
-    if is_inherited and active_release() <= VERSION_0_6:
-        return _MANIF_OF_0_6[name]
-    return value
 
 
 def _stands_for_its_name(method: object) -> bool:

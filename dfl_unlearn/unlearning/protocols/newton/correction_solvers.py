@@ -33,15 +33,14 @@ from dfl_unlearn.models.curvature.subsampled_newton import (
     is_worth_subsampling,
     subsampled_newton_minimize,
 )
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    active_release,
-    uses_algorithms_of_0_3,
-)
 from dfl_unlearn.unlearning.batch_gradients import computes_in_c
 from dfl_unlearn.unlearning.chosen_options import ALL_PASSES, AUTOGRAD_REFIT
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.compiled_passes import CompiledPasses
+from dfl_unlearn.unlearning.protocols.newton.earlier_subsampling import (
+    least_rows,
+    release_solves_in_full,
+)
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
@@ -52,7 +51,6 @@ from dfl_unlearn.unlearning.protocols.newton.published_step import (
 )
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
 
-LEAST_ROWS_OF_0_4 = 10_000  # from which attempts of version 0.4.0 subsample
 _QUASI_NEWTON_STEPS = 1000
 # Work budget for correcting a neural network: its fraction of retraining's per-sample
 # gradients, and its minimum.
@@ -166,9 +164,7 @@ def correct_mean_model(
 def subsamples_by_default(run: TrainedRun) -> bool:
     """Return the value of ``subsampled_newton`` that None stands for."""
     rows = len(run.data.store)
-    if active_release() == VERSION_0_4 and rows < LEAST_ROWS_OF_0_4:
-        return False
-    return is_worth_subsampling(run.model, rows) and not uses_algorithms_of_0_3()
+    return is_worth_subsampling(run.model, rows) and not release_solves_in_full(rows)
 
 
 def chosen_subsampling(stated: bool | None, run: TrainedRun) -> dict[str, bool]:
@@ -182,7 +178,7 @@ def chosen_subsampling(stated: bool | None, run: TrainedRun) -> dict[str, bool]:
 
 def can_subsample(protocol: NewtonFields, objective: Objective) -> bool:
     """Return whether the model and the retain set suit subsampled Newton steps."""
-    least = LEAST_ROWS_OF_0_4 if "subsample_from_10000" in protocol.earlier_steps else 0
+    least = least_rows(protocol.earlier_steps)
     rows = objective.rows
     return rows >= least and is_worth_subsampling(objective.model, rows)
 

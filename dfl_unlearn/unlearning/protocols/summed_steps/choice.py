@@ -15,10 +15,8 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
 from dfl_unlearn.unlearning.protocols.summed_steps.centre import centre_of
-from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import step_work
 
 _MOST_PARAMETERS = 2**21
-LEAST_SAMPLES = 5_000  # below which 0.5.0 and 0.6.0 took the token
 _REGRESSION_STEPS = 45  # half of what a plan aims at; fewer underfit
 _SPIKE = 1.2  # drawn weights stay near 1, and pretrained ones reach 2 or more
 
@@ -29,7 +27,7 @@ def default_solver(run: TrainedRun) -> tuple[Literal["summed", "token"], str]:
         return "summed", "a token cannot walk this topology"
     if run.model.size > _MOST_PARAMETERS:
         return "token", f"the model has more than {_MOST_PARAMETERS:,} parameters"
-    if not _is_ordinary(run):
+    if not is_ordinary(run):
         return "token", "summed steps are untested on this kind of model or training"
     if not looks_untrained(run.untrained_model):
         return "token", "the initial weights look pretrained"
@@ -73,49 +71,7 @@ def _spike(weights: Tensor) -> float:
     return float(largest / expected)
 
 
-def _is_ordinary(run: TrainedRun) -> bool:
+def is_ordinary(run: TrainedRun) -> bool:
+    """Return whether summed steps were tested on this kind of model and training."""
     is_network = type(run.model) is FlatModel and not run.model.convex
     return is_network and plan.can_repeat_training(run)
-
-
-def was_summed_in_0_6(run: TrainedRun) -> bool:
-    """Return the choice of version 0.6.0, for further cases of its sweeps."""
-    if len(run.data.store) < LEAST_SAMPLES and token_can_walk(run):
-        return False
-    return default_solver(run)[0] == "summed"
-
-
-def was_summed_in_0_5(run: TrainedRun) -> bool:
-    """Return the choice of version 0.5.0, for further cases of its sweeps."""
-    steps = plan.least_steps(run, plan.EARLIER_STEPS)
-    return (
-        _is_ordinary(run)
-        and len(run.data.store) >= LEAST_SAMPLES
-        and run.model.size <= 2**20
-        and plan.classifies_images(run)
-        and steps * step_work(run.model) <= plan.gradient_budget(run) / 2
-        and _starts_as_pytorch_does(run)
-    )
-
-
-def _starts_as_pytorch_does(run: TrainedRun) -> bool:
-    """Return whether the weights are drawn, declared untrained, or look like a draw."""
-    model = run.untrained_model
-    if model.condition is None:
-        return True
-    if model.start is None or model.lasting_condition is not None:
-        return False  # e.g. a frozen backbone
-    drawn = model.starting_from(None).init(run.rng)
-    start, segments = model.start, model.segments.values()
-    return all(
-        _look_alike(x.view(start), x.view(drawn)) for x in segments if x.size > 1
-    )
-
-
-def _look_alike(one: Tensor, other: Tensor) -> bool:
-    """Return whether two samples of one size pass a Kolmogorov-Smirnov test."""
-    from scipy.stats import ks_2samp
-
-    distance = ks_2samp(one.flatten(), other.flatten(), method="asymp").statistic
-    # P(D >= d) is about 2 exp(-n d^2). SciPy's p-value can be 0 for a few biases.
-    return 2 * math.exp(-one.numel() * distance**2) > 1e-6

@@ -40,7 +40,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     algorithms_of,
 )
-from dfl_unlearn.unlearning.protocols.newton import correction_solvers
+from dfl_unlearn.unlearning.protocols.newton import earlier_subsampling
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4, 9])
 BARE = NewtonFisher(recovery_rounds=0)
@@ -52,7 +52,7 @@ KINDS = ["softmax", "pixels", "no bias", "binary", "regression"]
 @pytest.fixture
 def forced(monkeypatch):
     monkeypatch.setattr(subsampled_newton, "LEAST_ROWS", 0)
-    monkeypatch.setattr(correction_solvers, "LEAST_ROWS_OF_0_4", 0)
+    monkeypatch.setattr(earlier_subsampling, "LEAST_ROWS_OF_0_4", 0)
     monkeypatch.setattr(subsampled_newton, "LEAST_INPUTS", 0)
     monkeypatch.setattr(subsampled_newton, "_SUBSAMPLE", 300)
 

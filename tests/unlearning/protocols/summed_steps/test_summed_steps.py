@@ -33,7 +33,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
     algorithms_of,
 )
 from dfl_unlearn.unlearning.protocols import fast_retrain
-from dfl_unlearn.unlearning.protocols.summed_steps import choice, plan
+from dfl_unlearn.unlearning.protocols.summed_steps import earlier_choice, plan
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import reach
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     orthogonalized,
@@ -132,7 +132,7 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
     with algorithms_of(VERSION_0_6):
         assert solver(run) == "token"
         assert solver(trained(topology="exponential")) == "summed"
-        monkeypatch.setattr(choice, "LEAST_SAMPLES", sum(SIZES))
+        monkeypatch.setattr(earlier_choice, "LEAST_SAMPLES", sum(SIZES))
         assert FastRetrain().chosen_options(run) == {
             "solver": "summed",
             "earlier_steps": ("requester_root", "three_passes", *UNCAPPED),

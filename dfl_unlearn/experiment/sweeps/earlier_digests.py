@@ -8,18 +8,22 @@ fields and wordings do not change the digests.
 
 import copy
 import json
-from collections.abc import Iterator, Mapping
-from dataclasses import Field, dataclass, fields, is_dataclass
-from functools import cache, cached_property
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import Field, dataclass, fields, is_dataclass, replace
+from functools import cache, cached_property, partial
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+import numpy as np
+from torch import Tensor, nn
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.stated_options import written_members
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.experiment.sweeps.given_parts import our_attributes
+from dfl_unlearn.experiment.sweeps.input_digest import input_digest
 from dfl_unlearn.experiment.sweeps.user_code_digest import (
     Digester,
     data_identifiers,
@@ -183,3 +187,40 @@ def _without_fields(kind: Any, names: set[str]) -> type:
 def _released() -> Any:
     text = Path(__file__).with_name("released_classes.json").read_text("utf-8")
     return json.loads(text)
+
+
+def released_digests(held: object, draws: Iterable[Tensor] = ()) -> Iterator[str]:
+    """Yield what earlier versions may have recorded for an object, newest first.
+
+    They hashed a model's initial weights; ``draws`` are those of other processors.
+    """
+    if isinstance(held, FlatModel):
+        if held.differs_from_0_6():
+            with suppress(ValueError):  # that version may have failed on its texts
+                yield input_digest(held.with_inputs_of_0_6())
+        held = held.with_inputs_of_0_5()
+    for start in chain([None], draws):
+        yield input_digest(held, StructureDigester, start)
+        earlier = held.without_stored_start() if isinstance(held, FlatModel) else held
+        for frozen, version in product((True, False), VERSIONS):
+            digester = partial(ReleasedDigester, version=version, frozen_notes=frozen)
+            if version == "0.2.0" and isinstance(held, PeerData):
+                yield input_digest(_as_in_0_2(held), digester)
+            else:
+                yield input_digest(earlier, digester, start)
+
+
+def _as_in_0_2(data: PeerData) -> PeerData:
+    """Return the data without the options that restore that version's behaviour."""
+    if data.recipe is None:
+        in_order = np.array_equal(data.origin, data.source_records.train_origin)
+        if in_order and data.ids is None:
+            # Overlapping subsets had a position for each copy of a sample.
+            origin = np.arange(len(data.origin))
+            records = replace(data.source_records, train_origin=origin)
+            data = replace(data, origin=origin, records=records)
+        return data
+    recipe = {key: x for key, x in data.recipe.items() if key != "legacy"}
+    options = recipe["dataset_options"].items()
+    recipe["dataset_options"] = {key: x for key, x in options if key != "legacy_cells"}
+    return replace(data, recipe=recipe)
