@@ -7,7 +7,8 @@ outside in:
 * ``config.py`` defines the settings, and ``state.py`` the models of all peers, which
   are the rows of one matrix.
 * ``training/loop.py`` runs the rounds on a *backend*, the object that holds this state.
-  The simplest backend is ``rounds/inline_backend.py``.
+  The simplest backend is ``rounds/inline_backend.py``. Between the rounds,
+  ``training/monitor.py`` times, scores and saves the training.
 * ``rounds/shard.py`` executes one round. It takes the local steps with
   ``rounds/local_training.py``, and gossips with ``rounds/gossip_averaging.py``.
 * ``trained_run.py`` defines the result, which every unlearning protocol takes.

@@ -6,6 +6,9 @@ stores the rows of its own peers and copies of their neighbours' rows (together 
 "held" rows) in one array, in ascending peer order. Columns of the mixing matrix are
 renumbered in that order, so each row is summed in the same order as in the full
 product.
+
+A round is ``begin``, the trainer's first half, and then ``complete``: receiving, the
+product with W in ``_mix``, and the trainer's second half.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -56,6 +59,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 _MIXED_AT_ONCE = 1024  # peers; with more, a few columns of all rows exceed the cache
 
+Block = list[tuple[Index, ChunkExecutor]]  # (chunk's peers, their local work)
 Told = list[tuple[Index, Report]]  # (chunk's peers, report) for one round
 
 
@@ -127,7 +131,8 @@ class Shard:
 
     def __init__(self, work: LocalWork, config: SimulationConfig) -> None:
         """Create the shard; ``load`` supplies its state."""
-        self._config, self._model = config, work.model
+        self._config = config
+        self._model = work.model
         self._device = device_of(config)
         self._trainer = config.trainer
         self._blocks = [
@@ -146,6 +151,7 @@ class Shard:
         self._combine = optional_method(config.trainer, "combine")
         self._oldest = config.faults.oldest
         self._faults: ShardFaults | None = None
+        # In the form atc, the second half of these trainers does nothing.
         built_in = trainers.find(config.trainer) in ("d-sgd", "dp-gossip")
         self._ends_with_mixing = built_in and config.trainer.form == "atc"
 
@@ -222,35 +228,90 @@ class Shard:
 
     def complete(self, t: int, incoming: Mapping[int, NDArray[np.floating]]) -> Told:
         """Like ``finish``, but leave the metrics on their device."""
+        self._receive(incoming)
+        inbox = self._inbox_if_needed()
+        one_product = self._one_product(inbox)
+        # Mixing reads ``_state`` and writes ``_next``: x_i <- sum_j W_ij x_j.
+        with np.errstate(over="ignore", invalid="ignore"):
+            if one_product is not None:
+                for name in self._trainer.mixed:
+                    self._mix(name, *one_product)
+                for block in self._blocks:
+                    self._train_after_mixing(block, t)
+            else:
+                # A block's second half follows at once, while its rows are cached.
+                for block, mixing in zip(self._blocks, self._mixing, strict=True):
+                    self._mix_block(block, *mixing, inbox=inbox, t=t)
+                    self._train_after_mixing(block, t)
+        self._swap_buffers()
+        self._save_local_checkpoints(t)
+        return self._told
+
+    def _receive(self, incoming: Mapping[int, NDArray[np.floating]]) -> None:
+        """Overwrite the copies of other shards' rows with what these have sent."""
         for shard, places in self._links.receive.items():
+            # A message has the mixed arrays side by side; see ``outgoing_rows``.
             rest = incoming[shard]
             for name in self._trainer.mixed:
                 held = self._state[name].numpy()
                 held[places], rest = np.hsplit(rest, [held.shape[1]])
-        inbox = self._inbox_if_needed()
-        with np.errstate(over="ignore", invalid="ignore"):
-            whole = self._all_at_once if inbox is None else None
-            if self._without_faults and inbox is None and self._faults is None:
-                whole = self._without_faults
-            if whole is not None:
-                for name in self._trainer.mixed:
-                    self._mix(name, *whole)
-            for block, (place, weights) in zip(self._blocks, self._mixing, strict=True):
-                for name in () if whole else self._trainer.mixed:
-                    self._mix(name, place, weights)
-                    if inbox is not None and name not in self._numbers:
-                        self._aggregate_messages(name, inbox, _block_peers(block), t)
-                for chunk, work in () if self._ends_with_mixing else block:
-                    old = self._rows(self._state, chunk)
-                    new = self._rows(self._next, chunk)
-                    with self._masking_idle_peers(new, work) as now:
-                        self._collect_report(
-                            chunk, self._trainer.after(old, new, now, t)
-                        )
-                    new.write_back()
-        self._swap_buffers()
-        self._save_local_checkpoints(t)
-        return self._told
+
+    def _one_product(self, inbox: Inbox | None) -> tuple[slice, Weights] | None:
+        """Return rows and weights if one product can mix all blocks, else None."""
+        if inbox is not None:  # messages are aggregated one by one
+            return None
+        # Faults change the weights in each round, so prepared ones would be outdated.
+        if self._faults is None and self._without_faults is not None:
+            return self._without_faults
+        return self._all_at_once
+
+    def _mix_block(
+        self,
+        block: Block,
+        place: slice,
+        weights: Weights,
+        *,
+        inbox: Inbox | None,
+        t: int,
+    ) -> None:
+        """Mix every array that the trainer sends, for the peers of one block."""
+        for name in self._trainer.mixed:
+            self._mix(name, place, weights)
+            # Single numbers, such as the mass of push-sum, always keep their average.
+            if inbox is not None and name not in self._numbers:
+                self._aggregate_messages(name, inbox, _block_peers(block), t)
+
+    def _mix(self, name: str, place: slice, weights: Weights) -> None:
+        """Write the rows ``place`` of W x; delayed messages carry an earlier x."""
+        out = row_range(self._next[name], place)
+        late: list[tuple[int, Tensor]] = []
+        if self._faults is not None:
+            # The round's W is a sum of matrices W_a, one per age a of a message, and
+            # x(t + 1) = sum_a W_a x(t - a). The first of them has the age 0.
+            assert isinstance(weights, Tensor)  # faults are rejected on a GPU
+            (_, entries), *late = self._weights_by_staleness(place)
+            weights = with_values(weights, entries)
+        if name == "params":
+            average(self._model, self._state[name], weights, out=out)
+        else:
+            mix(self._state[name], weights, out=out)
+        for age, entries in late:
+            held = self._past[age - 1][name]
+            out.addmm_(with_values(cast(Tensor, weights), entries), held)
+        if name not in self._numbers:
+            for part in self._stays:  # each peer keeps its own values of local layers
+                out[:, part] = self._state[name][place, part]
+
+    def _train_after_mixing(self, block: Block, t: int) -> None:
+        """Run the trainer's second half, which sees the unmixed and the mixed rows."""
+        if self._ends_with_mixing:
+            return
+        for chunk, work in block:
+            old = self._rows(self._state, chunk)
+            new = self._rows(self._next, chunk)
+            with self._masking_idle_peers(new, work) as now:
+                self._collect_report(chunk, self._trainer.after(old, new, now, t))
+            new.write_back()
 
     def view_rows(self) -> dict[str, Tensor]:
         """Return ``rows`` without copying, for a shard that holds only its own peers.
@@ -340,24 +401,6 @@ class Shard:
             return self._state["params"], torch.from_numpy(self._places)
         return self._kept["params"], torch.arange(len(self._places))
 
-    def _mix(self, name: str, place: slice, weights: Weights) -> None:
-        """Mix the rows of a block, including stale ones if messages are delayed."""
-        out = row_range(self._next[name], place)
-        late: list[tuple[int, Tensor]] = []
-        if self._faults is not None:
-            assert isinstance(weights, Tensor)  # faults are rejected on a GPU
-            (_, entries), *late = self._weights_by_staleness(place)
-            weights = with_values(weights, entries)
-        if name == "params":
-            average(self._model, self._state[name], weights, out=out)
-        else:
-            mix(self._state[name], weights, out=out)
-        for age, entries in late:
-            held = self._past[age - 1][name]
-            out.addmm_(with_values(cast(Tensor, weights), entries), held)
-        for part in () if name in self._numbers else self._stays:
-            out[:, part] = self._state[name][place, part]
-
     def _inbox_if_needed(self) -> Inbox | None:
         """Return the round's inbox; None if the matrix product suffices."""
         faults = self._faults
@@ -375,8 +418,9 @@ class Shard:
         self, name: str, inbox: Inbox, block: slice, t: int
     ) -> None:
         """Replace the matrix product by an aggregate of the individual messages."""
-        out, peers = self._next[name], np.arange(block.start, block.stop)
-        if self._combine is None:
+        out = self._next[name]
+        peers = np.arange(block.start, block.stop)
+        if self._combine is None:  # the product is right wherever no message is forged
             peers = peers[inbox.deceived[block]]
         sent = [each[name] for each in (self._state, *self._past)]
         for places, heard in inbox.read(name, sent, peers=peers, t=t):
@@ -441,8 +485,10 @@ class Shard:
     def _set_links(self, links: ShardLinks) -> None:
         places = np.searchsorted(links.held, links.own)
         self._chunk_places: dict[int, ChunkPlaces] = {}  # by the id of a chunk
-        self._links, self._places = links, places
-        dtype, rows = self._config.torch_dtype, links.weights
+        self._links = links
+        self._places = places
+        dtype = self._config.torch_dtype
+        rows = links.weights
         blocks: Sequence[Tensor | DeviceWeights]
         # One product reads each row once, not once per block with a neighbour of it.
         self._all_at_once: tuple[slice, Weights] | None = None
@@ -517,7 +563,7 @@ def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:
     return {name: 1 if single.get(name) else size for name in names}
 
 
-def _block_peers(block: list[tuple[Index, ChunkExecutor]]) -> slice:
+def _block_peers(block: Block) -> slice:
     """Return the shard-local range of a block's peers."""
     first = min(int(chunk.min()) for chunk, _ in block)
     return slice(first, first + sum(len(chunk) for chunk, _ in block))

@@ -11,6 +11,11 @@ W, one round is
 On non-IID data neither form reaches consensus with a constant learning rate; the
 disagreement is of the order of the learning rate divided by the spectral gap.
 
+This module has the two halves around the product with W. ``Shard.complete`` in
+``dfl_unlearn/engine/rounds/shard.py`` forms that product. The function ``train`` in
+``tests/oracles/training.py`` is the whole algorithm as a plain loop over rounds, peers,
+steps and samples, and ``tests/engine/kernels/test_kernels.py`` compares the two.
+
 References:
     Lian et al. (2017), Can decentralized algorithms outperform centralized algorithms?
     Sayed (2014), Adaptation, learning, and optimization over networks, ch. 7.
@@ -64,6 +69,7 @@ class DSgd(StatelessTrainer):
         """Take the local steps (atc)."""
         if self.form == "cta":
             return None
+        # x_i <- L_i(x_i), in place; the shard then mixes the result.
         return work.steps(t, rows["params"], rows)
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
@@ -72,5 +78,6 @@ class DSgd(StatelessTrainer):
             return None
         local = old["params"].clone()
         report = work.steps(t, local, new)
+        # ``new`` holds sum_j W_ij x_j, to which L_i(x_i) - x_i is added.
         new["params"].add_(local.sub_(old["params"]))
         return report
