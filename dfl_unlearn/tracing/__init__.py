@@ -4,7 +4,8 @@ Read ``peer_influence.py`` first. It has the function ``influence``, which retur
 ``InfluenceTrace`` of ``influence_trace.py``: one value per round and peer.
 ``exact_influence.py`` measures these values by differentiating a replay of training,
 and ``round_derivative.py`` has the derivative of one round. ``light_cone.py`` tells
-from the graph alone which peers the data can have reached.
+from the graph alone which peers the data can have reached. The tests compare the
+derivative with finite differences of the plain loop in ``tests/oracles/training.py``.
 
 What a protocol leaves of this influence is measured in ``dfl_unlearn.evaluation.twin``.
 """

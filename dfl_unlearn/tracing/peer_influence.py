@@ -1,4 +1,8 @@
-"""The top-level function ``influence``: the trace of one peer, by index or name."""
+"""The top-level function ``influence``: the trace of one peer, by index or name.
+
+``dfl_unlearn/tracing/round_derivative.py`` has the recursion of the mode ``exact``. It
+is the derivative of the plain loop ``train`` in ``tests/oracles/training.py``.
+"""
 
 import logging
 from dataclasses import replace

@@ -20,6 +20,10 @@ accumulates the contribution of every peer's samples.
 Everything is float64, except in ``float32_tangents``. States at round boundaries are
 the run's own, cast to float64; the iterates between local steps are recomputed from
 them.
+
+``train`` and ``track`` in ``tests/oracles/training.py`` are training as plain loops.
+``tests/tracing/test_influence.py`` compares these derivatives with the loops' central
+differences in :math:`\omega`.
 """
 
 from abc import ABC, abstractmethod
@@ -171,6 +175,9 @@ class LocalDerivative:
             k = len(step.peers)
             found = self._derivatives_at(step, x[:k], moved[:k])
             scale, decay, rate, keep = _step_coefficients(step, self._momentum)
+            # The derivative of the module's docstring, where ``moved`` is the tangent
+            # of x, and ``product`` is H times it plus the gradient's traced part.
+            # A peer with the rate 0 takes no step, so its momentum stays.
             rise = scale * found.product + decay * moved[:k]
             dv[:k] = torch.where(rate > 0, keep * dv[:k] + rise, dv[:k])
             moved[:k] -= rate * dv[:k]
@@ -247,8 +254,10 @@ class LocalDerivative:
             for step, x in zip(reversed(steps), reversed(points), strict=True):
                 k = len(step.peers)
                 scale, decay, rate, keep = _step_coefficients(step, self._momentum)
+                # x+ = x - eta v+, so the adjoint of v+ gains -eta times that of x+.
                 along = torch.where(rate > 0, dv[:k] - rate * back[:k], 0.0)
                 found = self._derivatives_at(step, x, along)
+                # v+ depends on the samples' weight by c grad, and on x by c H + d.
                 credit[step.peers] += (
                     (scale * along * found.gradient).sum(dim=1).numpy()
                 )
@@ -298,6 +307,8 @@ class DSgdRound(RoundDerivative):
     ) -> Change:
         """Propagate a tangent through round t."""
         local = self._local.forward(t, before, change)
+        # Mixing is linear, so a tangent S follows the round's own formula: with the
+        # derivative L' of the local steps, W L' S for atc and W S + (L' S - S) for cta.
         if self._atc:
             return replace(local, params=self._replay.mix(t, local.params))
         mixed = self._replay.mix(t, change.params)
@@ -312,6 +323,7 @@ class DSgdRound(RoundDerivative):
         credit: NDArray[np.float64],
     ) -> Change:
         """Backpropagate an adjoint through round t."""
+        # The transposes, for an adjoint A: L'^T W^T A, and W^T A + (L'^T A - A).
         mixed = self._replay.mix(t, change.params, back=True)
         if self._atc:
             return self._local.backward(

@@ -78,7 +78,8 @@ class Token:
         self.rule = schedule.rule(protocol, run)
         # No kernel serves a special convex model, such as a linearized network.
         in_float64 = type(run.model) is not FlatModel and run.model.structure is None
-        in_float64 |= "float64_convex_token" in protocol.earlier_steps
+        if "float64_convex_token" in protocol.earlier_steps:
+            in_float64 = True
         has_kernel = not (run.model.convex and in_float64)
         in_training_precision = schedule.origin is not None and has_kernel
         self._local = peers.gradients(exact=not in_training_precision)
@@ -120,7 +121,7 @@ class Token:
         copies = {0: deepcopy((self.theta, self.rule))}
         holders = counted(route.holders.tolist(), "random walk", "hops")
         for hop, holder in enumerate(holders):
-            if hop and route.parent(hop) != hop - 1:
+            if hop and route.parent(hop) != hop - 1:  # a lost token resumes from a copy
                 self.theta, self.rule = deepcopy(copies[route.parent(hop)])
             if hop and route.acts[hop]:
                 yield hop, holder
@@ -375,7 +376,9 @@ class Token:
         """Take a step of the rule against a direction."""
         factor = self._schedule.factor(hop / len(self.route.holders))
         if (model := self._run.model).statistics:
+            # Running statistics follow the batches, and are not descended on.
             direction[..., model.num_parameters :] = 0
+        # theta <- theta - factor * step, with the schedule's factor at this hop.
         step = self.rule.step(self.theta, direction)
         step = step if factor == 1 else step.mul_(factor)
         self.theta = torch.sub(self.theta, step, out=step)
