@@ -59,7 +59,11 @@ _RECORDS = ("records",)
 
 
 class _OmittedPeer(int):
-    """Peer 0, which holds a single model's graph, unless a run has other owners."""
+    """The default ``peer`` of ``ForgetRequest.graph``, which means the same as None.
+
+    The released signature has the default 0, the peer that holds a single model's
+    graph. Only its type tells it from a 0 that the user gave to name the one owner.
+    """
 
 
 _OMITTED = _OmittedPeer(0)
@@ -198,15 +202,16 @@ class ForgetRequest:
             )
         self._check_fields_match_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
+            # An owner of a subgraph may have only edges, if another one has its nodes.
             only_edges = not rows and self.kind == "subgraph" and any(self.items)
             if not (self.is_held_out or only_edges):
                 _check_indices(peer, rows)
 
     def _check_fields_match_kind(self) -> None:
         """Check that the fields are consistent with the kind."""
-        if (self.kind == "class") != (self.class_id is not None) + (
-            self.label is not None
-        ):
+        class_arguments = [x for x in (self.class_id, self.label) if x is not None]
+        expected = 1 if self.kind == "class" else 0
+        if len(class_arguments) != expected:
             raise InvalidArgumentError(
                 "class_id: must be given for kind 'class' and for no other, got "
                 f"{self.class_id} and the label {validate.safe_repr(self.label)} with "
@@ -219,7 +224,7 @@ class ForgetRequest:
             )
         if self.class_id is not None:
             validate.integer(class_id=self.class_id, at_least=0)
-        if self.selection != "given":
+        if self.selection != "given":  # owners and samples are yet to be looked up
             kind = "peer" if self.selection == "each_peer" else "samples"
             if self.kind != kind or self.peers or self.items or self.fraction:
                 raise InvalidArgumentError(
@@ -227,17 +232,22 @@ class ForgetRequest:
                     f"samples, got {self.selection!r} with others; use "
                     f"ForgetRequest.{self.selection}"
                 )
-            return
-        if self.is_nothing or self.is_whole_peers:
-            return
+        elif not (self.is_nothing or self.is_whole_peers):  # these two need no items
+            self._check_given_forget_set()
+            self._check_graph_fields()
+
+    def _check_given_forget_set(self) -> None:
+        """Check that the owners, items and fraction are consistent with the kind."""
         if self.coalesced and (self.kind != "samples" or not self.items):
             raise InvalidArgumentError(
                 "coalesced: must be left out unless the kind is 'samples' with items, "
                 f"got {validate.safe_repr(self.coalesced)} with kind {self.kind!r}; "
                 "use coalesce"
             )
-        several = self.coalesced or (self.about_graph and self.peers)
-        if self.kind != "class" and len(self.peers) != 1 and not several:
+        # A class, merged requests and the parts of a graph can span several peers.
+        is_graph_with_owners = self.about_graph and bool(self.peers)
+        may_span_peers = self.kind == "class" or self.coalesced or is_graph_with_owners
+        if len(self.peers) != 1 and not may_span_peers:
             raise InvalidForgetSetError(
                 f"peers: must be one peer for kind {self.kind!r}, got "
                 f"{validate.safe_repr(self.peers)}; send one request per peer"
@@ -258,25 +268,15 @@ class ForgetRequest:
                 f"{len(self.items)} for {len(self.peers)} peers of kind "
                 f"{self.kind!r}; use the constructors"
             )
-        self._check_graph_fields()
 
     def _check_graph_fields(self) -> None:
         """Check the fields of graph requests."""
         validate.of_type(tuple, edges=self.edges)
-        needs_nodes = self.kind in ("nodes", "node_features", "subgraph")
+        if self.about_graph:
+            needs_nodes = self.kind in ("nodes", "node_features", "subgraph")
+            self._check_presence("items", self.items, needed=needs_nodes)
         needs_edges = self.kind in ("edges", "subgraph")
-        if self.about_graph and bool(self.items) != needs_nodes:
-            raise InvalidArgumentError(
-                f"items: must be {'given' if needs_nodes else 'left out'} for kind "
-                f"{self.kind!r}, got {validate.safe_repr(self.items)}; use "
-                "ForgetRequest.graph"
-            )
-        if bool(self.edges) != needs_edges:
-            raise InvalidArgumentError(
-                f"edges: must be {'given' if needs_edges else 'left out'} for kind "
-                f"{self.kind!r}, got {validate.safe_repr(self.edges)}; use "
-                "ForgetRequest.graph"
-            )
+        self._check_presence("edges", self.edges, needed=needs_edges)
         if self.edges != sorted_edges(self.edges):
             raise InvalidForgetSetError(
                 "edges: must be ascending pairs (u, v) with u < v, got "
@@ -290,6 +290,21 @@ class ForgetRequest:
                 f"got kind {self.kind!r}; use ForgetRequest.graph"
             )
         _check_indices(self.peers[0], self.feature_dims)
+
+    def _check_presence(
+        self, name: str, value: tuple[object, ...], *, needed: bool
+    ) -> None:
+        """Reject a field that is empty though the kind needs it, or the reverse."""
+        if needed and not value:
+            expected = "given"
+        elif value and not needed:
+            expected = "left out"
+        else:
+            return
+        raise InvalidArgumentError(
+            f"{name}: must be {expected} for kind {self.kind!r}, got "
+            f"{validate.safe_repr(value)}; use ForgetRequest.graph"
+        )
 
     @classmethod
     def records(
@@ -371,11 +386,11 @@ class ForgetRequest:
             InvalidForgetSetError: If ``indices`` is empty, or has duplicates or
                 anything but integers.
         """
-        if (indices is None) == (fraction is None):
+        given = [x for x in (indices, fraction) if x is not None]
+        if len(given) != 1:
             raise InvalidArgumentError(
                 "indices, fraction: exactly one must be given, got "
-                f"{'neither' if indices is None else 'both'}; give sample indices or "
-                "a fraction"
+                f"{'both' if given else 'neither'}; give sample indices or a fraction"
             )
         items: tuple[tuple[int, ...], ...] = ()
         if indices is not None:
@@ -451,8 +466,9 @@ class ForgetRequest:
             >>> ForgetRequest.whole_peers([5, 2])
             ForgetRequest.whole_peers([2, 5])
         """
-        several = isinstance(peers, Iterable) and not isinstance(peers, str)
-        owners = _sorted_owners(*peers) if several else ()
+        owners: tuple[Any, ...] = ()
+        if isinstance(peers, Iterable) and not isinstance(peers, str):
+            owners = _sorted_owners(*peers)
         if not owners or len(set(owners)) < len(owners):
             raise InvalidForgetSetError(
                 "peers: must be a list of different peers, got "
@@ -522,8 +538,10 @@ class ForgetRequest:
             ForgetRequest.class_(label='dog')
         """
         if isinstance(class_id, str) and label is None:
-            class_id, label = None, class_id
-        validate.of_type((list, tuple, range), peers=() if peers is None else peers)
+            label = class_id
+            class_id = None
+        if peers is not None:
+            validate.of_type((list, tuple, range), peers=peers)
         owners = _sorted_owners(*(peers or ()))
         return cls(
             kind="class",
@@ -582,22 +600,31 @@ class ForgetRequest:
                 f"{'no nodes' if nodes is None else 'edges'}; give the nodes whose "
                 "features to forget, and send edges in a separate request"
             )
-        kind: GraphKind = "nodes"
+        kind: GraphKind
         if features is not None:
             kind = "node_features"
-        elif edges is not None:
-            kind = "edges" if nodes is None else "subgraph"
+        elif edges is None:
+            kind = "nodes"
+        elif nodes is None:
+            kind = "edges"
+        else:
+            kind = "subgraph"
         dims = None if features is None or features == "all" else features
-        any_owner = peer is None or peer is _OMITTED
-        peer = 0 if peer is None else peer
+        any_owner = peer is None or isinstance(peer, _OmittedPeer)
+        if peer is None:
+            peer = 0  # until ``resolve`` has looked up the owners
         nodes, edges, names = parsed_items(nodes, edges, by)
+        owners = _sorted_owners(peer)
+        items: tuple[tuple[int, ...], ...] = ()
+        if nodes is not None:
+            items = (validated_sorted_indices(peer, nodes),)
         return cls(
             kind=kind,
             ids=names,
             any_owner=any_owner,
             by_index=by == "index",
-            peers=_sorted_owners(peer),
-            items=() if nodes is None else (validated_sorted_indices(peer, nodes),),
+            peers=owners,
+            items=items,
             edges=() if edges is None else sorted_edges(edges),
             feature_dims=None if dims is None else validated_sorted_indices(peer, dims),
             **options,
@@ -615,15 +642,27 @@ class ForgetRequest:
     @property
     def is_nothing(self) -> bool:
         """Whether there is no training sample to forget; ``test_items`` may be."""
-        return (self.kind, self.selection) == ("samples", "given") and not (
-            self.peers or self.items or self.fraction is not None
-        )
+        if self.kind != "samples" or self.selection != "given":
+            return False
+        return not self.peers and not self.items and self.fraction is None
 
     @property
     def is_held_out(self) -> bool:
         """Whether it names only test samples; for retraining it has a requester."""
-        untrained = self.is_nothing or (self.kind == "samples" and self.items == ((),))
-        return untrained and bool(self.test_items)
+        if not self.test_items:
+            return False
+        return self.is_nothing or self._has_requester_without_samples
+
+    @property
+    def _has_requester_without_samples(self) -> bool:
+        """Whether one peer asks, but names none of its training samples.
+
+        Protocols need a requester, so ``with_requester`` appoints one for test samples.
+        """
+        if self.kind != "samples" or len(self.items) != 1:
+            return False
+        (own_samples,) = self.items
+        return isinstance(own_samples, tuple) and not own_samples
 
     @property
     def is_whole_peers(self) -> bool:
@@ -664,9 +703,11 @@ class ForgetRequest:
     @property
     def is_resolved(self) -> bool:
         """Whether owners and indices are known; ``resolve`` also validates them."""
-        known = self.kind in ("peer", "edges") or bool(self.items) or self.is_nothing
-        named = bool(self.names or self.ids) or self.label is not None
-        return known and not named and self.selection == "given"
+        has_names_to_look_up = self.names or self.ids or self.label is not None
+        if has_names_to_look_up or self.selection != "given":
+            return False
+        needs_no_items = self.kind in ("peer", "edges") or self.is_nothing
+        return needs_no_items or bool(self.items)
 
     @property
     def requester(self) -> int:
@@ -676,16 +717,15 @@ class ForgetRequest:
             InvalidArgumentError: If the owners are not known yet.
         """
         self._reject_named_owners()
-        if not self.peers:
-            raise InvalidArgumentError(
-                "request: must be resolved before it has a requester, got "
-                + (
-                    "an empty request; specify what to forget"
-                    if self.is_nothing
-                    else f"{self!r}; call resolve(data)"
-                )
-            )
-        return self.peers[0]
+        if self.peers:
+            return self.peers[0]
+        if self.is_nothing:
+            got = "an empty request; specify what to forget"
+        else:
+            got = f"{self!r}; call resolve(data)"
+        raise InvalidArgumentError(
+            f"request: must be resolved before it has a requester, got {got}"
+        )
 
     @property
     def group_size(self) -> int:
@@ -777,6 +817,7 @@ class ForgetRequest:
             test_items=tuple(tests.tolist()),
             coalesced=_RECORDS if len(owners) > 1 else (),
         )
+        # A mean over no samples is undefined, so the peer is then forgotten as a whole.
         emptied = len(owners) == 1 and hit.sum() == data.retained[owners[0]]
         if emptied and self.normalization == "local_mean":
             return replace(request, kind="peer", items=())
@@ -829,7 +870,7 @@ class ForgetRequest:
         self._reject_named_owners()
         for peer in self.peers:
             data.check_peer(peer)
-        resolved = self._select_forget_set(data) if not self.is_resolved else self
+        resolved = self if self.is_resolved else self._select_forget_set(data)
         for peer, rows in zip(resolved.peers, resolved.items, strict=False):
             _check_still_retained(data, peer, rows)
         size = resolved.size(data)
@@ -844,13 +885,11 @@ class ForgetRequest:
                 f"request: must leave some data in the network, got all {size} "
                 "samples; there would be nothing to train on"
             )
-        if (
-            kind == "samples"
-            and not resolved.coalesced  # may include a whole-peer request
-            and self.normalization == "local_mean"
-            and size == data.retained[resolved.requester]
-        ):
-            if self.selection == "poisoned":
+        # A coalesced request may include one for a whole peer.
+        is_of_one_peer = kind == "samples" and not resolved.coalesced
+        takes_all = is_of_one_peer and size == data.retained[resolved.requester]
+        if takes_all and self.normalization == "local_mean":  # a mean over no samples
+            if self.selection == "poisoned":  # the user did not choose these samples
                 return replace(resolved, kind="peer", items=())
             raise InvalidForgetSetError(
                 f"items: must leave peer {self.requester} at least one sample under "
@@ -900,7 +939,8 @@ class ForgetRequest:
             self._node_owner(data)
             return self.looked_up(data)._deletes(data.store) & data.keep
         request = self.looked_up(data)
-        request = request if request.is_resolved else request.resolve(data)
+        if not request.is_resolved:
+            request = request.resolve(data)
         chosen = np.zeros(len(data.store), dtype=np.bool_)
         if request.is_held_out:
             return chosen
@@ -980,18 +1020,26 @@ class ForgetRequest:
                 self.whole_peer(peer).resolve(data)
             return replace(self, items=local_indices(data, data.keep, self.peers))
         if self.kind == "samples":
-            assert self.fraction is not None
-            free = np.flatnonzero(data.keep[data.rows(self.requester)])
-            if not len(free):
-                raise InvalidForgetSetError(
-                    "peers: must still hold something to forget, got peer "
-                    f"{self.requester} with no samples left; its data are forgotten "
-                    "already"
-                )
-            count = max(1, round(self.fraction * len(free)))
-            rng = RngTree(self.seed).numpy("forget", who=self.requester)
-            rows = np.sort(rng.choice(free, size=count, replace=False))
-            return replace(self, items=(tuple(rows.tolist()),))
+            return self._draw_fraction(data)
+        return self._select_class(data)
+
+    def _draw_fraction(self, data: PeerData) -> "ForgetRequest":
+        """Return the request for a random fraction of the owner's retained samples."""
+        assert self.fraction is not None
+        retained = np.flatnonzero(data.keep[data.rows(self.requester)])
+        if not len(retained):
+            raise InvalidForgetSetError(
+                "peers: must still hold something to forget, got peer "
+                f"{self.requester} with no samples left; its data are forgotten "
+                "already"
+            )
+        count = max(1, round(self.fraction * len(retained)))
+        rng = RngTree(self.seed).numpy("forget", who=self.requester)
+        rows = np.sort(rng.choice(retained, size=count, replace=False))
+        return replace(self, items=(tuple(rows.tolist()),))
+
+    def _select_class(self, data: PeerData) -> "ForgetRequest":
+        """Return the request for the retained samples of the class, at its owners."""
         assert self.class_id is not None
         if data.label_columns:
             raise InvalidForgetSetError(
@@ -1000,11 +1048,10 @@ class ForgetRequest:
                 "with ForgetRequest.samples"
             )
         if self.class_id >= data.num_classes:
-            classes = (
-                f"in 0..{data.num_classes - 1}"
-                if data.num_classes
-                else "left out for a regression, which has no classes"
-            )
+            if data.num_classes:
+                classes = f"in 0..{data.num_classes - 1}"
+            else:
+                classes = "left out for a regression, which has no classes"
             remedy = "choose another"
             if data.classes is not None:
                 remedy += f", or give its label: class_(label={self.class_id})"
@@ -1038,17 +1085,21 @@ class ForgetRequest:
                 "[data.backdoor] in a file"
             )
         owners = tuple(np.unique(data.owner[hit]).tolist())
+        coalesced: tuple[str, ...] = ()
+        if len(owners) > 1:  # only a coalesced request for samples has several owners
+            coalesced = tuple(f"poisoned-{owner}" for owner in owners)
         return replace(
             self,
             selection="given",
             peers=owners,
             items=local_indices(data, hit, owners),
-            coalesced=tuple(f"poisoned-{i}" for i in owners if len(owners) > 1),
+            coalesced=coalesced,
             reason=self.reason or "backdoor",
         )
 
 
 def _whole_peer_ids(count: int) -> tuple[str, ...]:
+    """Return ``coalesced`` of ``whole_peers``; stored requests are known by it."""
     return tuple(f"whole-peer-{k + 1}" for k in range(count))
 
 
@@ -1081,6 +1132,11 @@ def _sorted_owners(*peers: int | str) -> tuple[Any, ...]:
     return tuple(sorted(peers, key=_owner_sort_key))
 
 
+def _is_integer(value: object) -> bool:
+    """Return whether a value can be an index; a bool is more likely part of a mask."""
+    return isinstance(value, numbers.Integral) and not isinstance(value, bool)
+
+
 def validated_sorted_indices(
     peer: int | str, indices: Iterable[Any]
 ) -> tuple[int, ...]:
@@ -1088,7 +1144,7 @@ def validated_sorted_indices(
     given = indices.tolist() if hasattr(indices, "tolist") else indices
     rows = tuple(given) if isinstance(given, Iterable) else (given,)
     for row in rows:
-        if isinstance(row, bool) or not isinstance(row, numbers.Integral):
+        if not _is_integer(row):
             raise InvalidForgetSetError(
                 f"indices: must be integers, got {validate.safe_repr(row)} for peer "
                 f"{validate.safe_repr(peer)}; count its samples from 0"
@@ -1102,12 +1158,7 @@ def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
     pairs = []
     for edge in given:
         ends: tuple[Any, ...] = tuple(edge) if isinstance(edge, Iterable) else ()
-        if len(ends) != 2 or not all(
-            isinstance(end, numbers.Integral)
-            and not isinstance(end, bool)
-            and int(end) >= 0
-            for end in ends
-        ):
+        if len(ends) != 2 or not all(_is_integer(x) and int(x) >= 0 for x in ends):
             raise InvalidForgetSetError(
                 f"edges: must be pairs of nodes, got {validate.safe_repr(edge)}; count "
                 "nodes from 0"
@@ -1176,46 +1227,40 @@ def _check_still_retained(data: PeerData, peer: int, rows: tuple[int, ...]) -> N
 
 def _format_request_call(request: ForgetRequest) -> str:
     """Format a request as its constructor call, abbreviating long lists."""
-    owners = [validate.safe_repr(peer) for peer in request.peers]
-    owner = owners[0] if owners else ""
-    given: list[str]
-    if request.is_nothing or request.is_held_out:
-        name, given = "nothing", []
-    elif request.selection == "records":
-        name, given = (
-            "records",
-            [_abbreviate_list(map(validate.safe_repr, request.ids))],
-        )
-    elif request.selection != "given":
-        name, given = request.selection, []
-    elif request.is_whole_peers:
-        name, given = "whole_peers", [_abbreviate_list(owners)]
-    elif request.coalesced:
-        name = "records" if request.is_records else "coalesced"
-        given = [f"{request.group_size} samples", f"peers={_abbreviate_list(owners)}"]
-    elif request.kind == "peer":
-        name, given = "whole_peer", [owner]
-    elif request.kind == "class":
-        name, given = "class_", [str(request.class_id)]
-        if request.class_id is None:
-            given = [f"label={validate.safe_repr(request.label)}"]
-        given += [f"peers={_abbreviate_list(owners)}"] if owners else []
-    elif request.about_graph:
-        stated = [] if request.any_owner or len(owners) > 1 else [owner]
-        name, given = "graph", [*stated, *_format_graph_arguments(request)]
-    elif request.fraction is not None:
-        name, given = "samples", [owner, f"fraction={request.fraction:g}"]
-        given += [f"seed={request.seed}"] if request.seed else []
-    else:
-        name, given = (
-            "samples",
-            [owner, f"indices={_abbreviate_list(request.items[0])}"],
-        )
+    constructor, arguments = _constructor_and_arguments(request)
     for option, default in _OPTIONS.items():
         value = getattr(request, option)
         if value != default:
-            given.append(f"{option}={validate.safe_repr(value)}")
-    return f"ForgetRequest.{name}({', '.join(given)})"
+            arguments.append(f"{option}={validate.safe_repr(value)}")
+    return f"ForgetRequest.{constructor}({', '.join(arguments)})"
+
+
+def _constructor_and_arguments(request: ForgetRequest) -> tuple[str, list[str]]:
+    """Return the constructor's name, and the arguments that state the forget set."""
+    owners = [validate.safe_repr(peer) for peer in request.peers]
+    if request.is_nothing or request.is_held_out:
+        return "nothing", []
+    if request.selection == "records":
+        return "records", [_abbreviate_list(map(validate.safe_repr, request.ids))]
+    if request.selection != "given":
+        return request.selection, []
+    if request.is_whole_peers:
+        return "whole_peers", [_abbreviate_list(owners)]
+    if request.coalesced:  # no constructor takes these items, so they are summarized
+        summary = [f"{request.group_size} samples", f"peers={_abbreviate_list(owners)}"]
+        return ("records" if request.is_records else "coalesced"), summary
+    if request.kind == "peer":
+        return "whole_peer", owners
+    if request.kind == "class":
+        return "class_", _format_class_arguments(request, owners)
+    if request.about_graph:
+        return "graph", _format_graph_arguments(request, owners)
+    if request.fraction is None:
+        return "samples", [*owners, f"indices={_abbreviate_list(request.items[0])}"]
+    arguments = [*owners, f"fraction={request.fraction:g}"]
+    if request.seed:
+        arguments.append(f"seed={request.seed}")
+    return "samples", arguments
 
 
 _OPTIONS = {
@@ -1228,19 +1273,36 @@ _OPTIONS = {
 }
 
 
-def _format_graph_arguments(request: ForgetRequest) -> list[str]:
+def _format_class_arguments(request: ForgetRequest, owners: list[str]) -> list[str]:
+    if request.class_id is None:
+        arguments = [f"label={validate.safe_repr(request.label)}"]
+    else:
+        arguments = [str(request.class_id)]
+    if owners:
+        arguments.append(f"peers={_abbreviate_list(owners)}")
+    return arguments
+
+
+def _format_graph_arguments(request: ForgetRequest, owners: list[str]) -> list[str]:
+    arguments = []
+    # The constructor takes one owner; any others were looked up.
+    if len(owners) == 1 and not request.any_owner:
+        arguments.append(owners[0])
     nodes, edges = stated_items(request)
-    given = [f"nodes={_abbreviate_list(map(repr, nodes))}"] if nodes else []
-    given += [f"edges={_abbreviate_list(edges)}"] if edges else []
-    if request.kind == "node_features":
-        dims = request.feature_dims
-        given.append(f"features={'all' if dims is None else _abbreviate_list(dims)!s}")
-    return given
+    if nodes:
+        arguments.append(f"nodes={_abbreviate_list(map(repr, nodes))}")
+    if edges:
+        arguments.append(f"edges={_abbreviate_list(edges)}")
+    if request.feature_dims is not None:
+        arguments.append(f"features={_abbreviate_list(request.feature_dims)}")
+    elif request.kind == "node_features":
+        arguments.append("features=all")
+    return arguments
 
 
 def _abbreviate_list(items: Sequence[object] | Iterable[object]) -> str:
     every = list(items)
     shown = ", ".join(map(str, every[:_MOST]))
-    return (
-        f"[{shown}]" if len(every) <= _MOST else f"[{shown}, ... {len(every)} in all]"
-    )
+    if len(every) > _MOST:
+        return f"[{shown}, ... {len(every)} in all]"
+    return f"[{shown}]"
