@@ -47,6 +47,45 @@ _OF_NUMBERS = (
     nn.SmoothL1Loss,
     nn.SoftMarginLoss,
 )
+_UNUSED_INDEX = -100  # torch's default ``ignore_index``, which no class has
+
+_Cast = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+
+
+def _uncast(outputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    return outputs, labels
+
+
+def _with_float_labels(outputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Cast for a loss that needs the classes 0 and 1 as floats."""
+    return outputs, labels.to(outputs)
+
+
+def _in_float32(outputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Cast for a function with float32 constants; class indices stay integers."""
+    if labels.is_floating_point():
+        labels = labels.float()
+    return outputs.float(), labels
+
+
+def _all_in_float32(outputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Cast for a function with float32 constants that also needs float labels."""
+    return outputs.float(), labels.float()
+
+
+def _with_float64_outputs(outputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Cast for a function with float64 constants, such as weights from NumPy."""
+    return outputs.double(), labels
+
+
+# The casts of a custom loss's arguments, in the order in which they are tried.
+_CASTS: tuple[_Cast, ...] = (
+    _uncast,
+    _with_float_labels,
+    _in_float32,
+    _all_in_float32,
+    _with_float64_outputs,
+)
 
 
 def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]":
@@ -72,7 +111,9 @@ def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]"
             "into the module"
         )
     name = _builtin_loss_name(loss)
-    return ("custom", CustomLoss(loss)) if name is None else (name, None)
+    if name is None:
+        return "custom", CustomLoss(loss)
+    return name, None
 
 
 def builtin_per_sample_losses(
@@ -82,6 +123,7 @@ def builtin_per_sample_losses(
     if name == "cross-entropy":
         return F.cross_entropy(outputs, labels, reduction="none")
     if name == "binary-logistic":
+        # log(1 + exp(-s z)), with the sign s = 2 y - 1 of the label y in {0, 1}.
         return -F.logsigmoid((2 * labels - 1).to(outputs) * outputs)
     return 0.5 * (outputs - labels.to(outputs)) ** 2
 
@@ -149,14 +191,12 @@ class CustomLoss:
         """Store the loss; a torch loss is also copied with its reduction disabled."""
         self._loss = _adapted(loss, reduce=as_given)
         self._moved: dict[tuple[torch.dtype, torch.device], Loss] = {}
-        self._way: dict[tuple[torch.dtype, torch.dtype], int] = {}
-        if not as_given and self._loss is not loss:
+        self._way: dict[tuple[torch.dtype, torch.dtype], int] = {}  # index in _CASTS
+        has_disabled_reduction = not as_given and self._loss is not loss
+        if has_disabled_reduction:
             self._reduced = CustomLoss(loss, as_given=True)
-            reduction = getattr(loss, "reduction", "none")
-            weighs = getattr(loss, "weight", None) is not None
-            weighs |= getattr(loss, "ignore_index", None) not in (None, -100)
-            if reduction != "none" and (reduction != "mean" or weighs):
-                self.reduction = reduction
+            if _has_special_reduction(loss):
+                self.reduction = cast(Any, loss).reduction
 
     @property
     def given(self) -> Loss:
@@ -210,10 +250,10 @@ class CustomLoss:
         loss = self._reduced if reduce and self._reduced else self
         if self.column and labels.ndim == 1:
             labels = labels[:, None]
+        if self.signed:
+            labels = 2 * labels - 1
         with seeded_draws(outputs.device) if self.random else nullcontext():
-            values = loss._call_with_dtype_fallbacks(
-                outputs, 2 * labels - 1 if self.signed else labels
-            )
+            values = loss._call_with_dtype_fallbacks(outputs, labels)
         if not isinstance(values, Tensor):
             raise InvalidArgumentError(
                 f"loss: must return a tensor, got {type(values).__name__}; return the "
@@ -231,10 +271,11 @@ class CustomLoss:
         if self.one_at_a_time:
             return self.of_single_samples(outputs, labels)
         losses = self.raw(outputs, labels)
-        rows, shape = tuple(labels.shape[:1]), tuple(losses.shape)
-        if not shape:
+        rows = tuple(labels.shape[:1])
+        shape = tuple(losses.shape)
+        if losses.ndim == 0:  # the loss has reduced the batch itself
             return self.of_single_samples(outputs, labels)
-        if shape == (*rows, 1):
+        if shape == (*rows, 1):  # a column, as from a model with one output
             return losses[:, 0]
         if labels.ndim > 1 and shape == labels.shape:  # one loss per label
             return losses.flatten(1).mean(1)
@@ -283,39 +324,31 @@ class CustomLoss:
         Raises:
             RuntimeError: If no combination works.
         """
-        kind = outputs.dtype, labels.dtype
+        dtypes = outputs.dtype, labels.dtype
         if labels.is_floating_point():
             labels = labels.to(outputs)
-        ways: list[Callable[[], Tensor]] = [
-            lambda: self._loss_with_cast_constants(outputs)(outputs, labels),
-            lambda: self._loss_with_cast_constants(outputs)(
-                outputs, labels.to(outputs)
-            ),
-            lambda: self._in_float32(outputs, labels),
-            lambda: self._in_float32(outputs, labels.float()),
-            lambda: self._loss_with_cast_constants(outputs.double())(
-                outputs.double(), labels
-            ),
-        ]
-        if kind in self._way:
-            return ways[self._way[kind]]()
-        first: RuntimeError | None = None
-        for number, way in enumerate(ways):
+        if dtypes in self._way:
+            return self._call_after(_CASTS[self._way[dtypes]], outputs, labels)
+        errors: list[RuntimeError] = []
+        for number, cast_arguments in enumerate(_CASTS):
             try:
-                found = way()
+                values = self._call_after(cast_arguments, outputs, labels)
             except RuntimeError as error:
-                if first is None and not is_dtype_error(error):
+                # Only the first error is the user's; a cast can provoke any other.
+                if not errors and not is_dtype_error(error):
                     raise
-                first = first or error
+                errors.append(error)
             else:
-                self._way[kind] = number
-                return found
-        assert first is not None
-        raise first
+                self._way[dtypes] = number
+                return values
+        raise errors[0]
 
-    def _in_float32(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        labels = labels.float() if labels.is_floating_point() else labels
-        return self._loss_with_cast_constants(outputs.float())(outputs.float(), labels)
+    def _call_after(
+        self, cast_arguments: _Cast, outputs: Tensor, labels: Tensor
+    ) -> Tensor:
+        """Return the loss of the cast arguments, with its constants in their dtype."""
+        outputs, labels = cast_arguments(outputs, labels)
+        return self._loss_with_cast_constants(outputs)(outputs, labels)
 
     def _loss_with_cast_constants(self, outputs: Tensor) -> Loss:
         """Return the loss, with its constants cast to the outputs' dtype and device."""
@@ -323,13 +356,30 @@ class CustomLoss:
             return self._loss
         key = outputs.dtype, outputs.device
         if key not in self._moved:
-            self._moved[key] = copy.deepcopy(self._loss).to(outputs.device, key[0])
+            loss = copy.deepcopy(self._loss)
+            self._moved[key] = loss.to(outputs.device, outputs.dtype)
         return self._moved[key]
 
 
 def is_dtype_error(error: Exception) -> bool:
-    """Return whether a torch error is about mismatched dtypes."""
+    """Return whether a torch error is about mismatched dtypes.
+
+    PyTorch has no class for them, so only the message tells, e.g. "must have the same
+    dtype". Retrying after every ``RuntimeError`` is no alternative: a lack of memory
+    would then silently turn a certificate's float64 computation into a float32 one.
+    """
     return "type" in str(error)
+
+
+def _has_special_reduction(loss: Loss) -> bool:
+    """Return whether a torch loss reduces a batch, and not by the plain mean."""
+    reduction = getattr(loss, "reduction", "none")
+    if reduction == "none":
+        return False
+    # With either of these, torch's mean may not divide by the number of samples.
+    has_weights = getattr(loss, "weight", None) is not None
+    ignores_a_class = getattr(loss, "ignore_index", None) not in (None, _UNUSED_INDEX)
+    return reduction != "mean" or has_weights or ignores_a_class
 
 
 def _builtin_loss_name(loss: Loss) -> KnownLoss | None:
@@ -355,10 +405,12 @@ def _adapted(loss: Loss, *, reduce: bool) -> Loss:
         own = copy.deepcopy(loss).eval()
         if not reduce:  # third-party losses follow torch's reduction names
             own.reduction = cast(Any, "none")
-        return _FloatTargetLoss(own) if isinstance(own, _OF_NUMBERS) else own
-    name = getattr(loss, "__name__", "")
-    if getattr(F, name, None) is loss and "reduction" in signature(loss).parameters:
-        return loss if reduce else partial(cast(Any, loss), reduction="none")
+        if isinstance(own, _OF_NUMBERS):
+            return _FloatTargetLoss(own)
+        return own
+    is_torch_function = getattr(F, getattr(loss, "__name__", ""), None) is loss
+    if is_torch_function and "reduction" in signature(loss).parameters and not reduce:
+        return partial(cast(Any, loss), reduction="none")
     return loss
 
 
