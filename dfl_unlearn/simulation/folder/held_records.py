@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._core.array_types import Index
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.sample_checksums import of_texts
@@ -35,6 +36,9 @@ from dfl_unlearn.simulation.folder.format_version import (
 PREFIX = "records/"
 """That of the arrays of ``layout_arrays`` in the layout's file."""
 
+_NO_CHECKSUM = 0  # stored for a forgotten record, whose checksum would reveal it
+_CLEARED = -1  # the row that makes ``ModelWithData.restored`` clear a record
+
 Read = Callable[[PeerData, FlatModel], tuple[PeerData, FlatModel]]
 
 
@@ -46,8 +50,8 @@ def records_to_store(
     A folder that an earlier version erased does not know which texts it has forgotten.
     It gets no digest, since that could cover them.
     """
-    unknown = ERASED in manifest and CONTENTS not in manifest["data"]
-    if unknown and run.model.reads_texts:
+    erased_without_digest = ERASED in manifest and CONTENTS not in manifest["data"]
+    if erased_without_digest and run.model.reads_texts:
         return None
     return retained_model(run.model, run.data)
 
@@ -65,7 +69,8 @@ def contents_entry(retained: ModelWithData | None) -> dict[str, Any]:
 def layout_arrays(retained: ModelWithData, data: PeerData) -> Layout:
     """Return the arrays that restore the records; a forgotten one has checksum 0."""
     arrays = dict(retained.layout())
-    arrays["checksums"] = np.where(retained.present, retained.record_checksums(), 0)
+    checksums = retained.record_checksums()
+    arrays["checksums"] = np.where(retained.present, checksums, _NO_CHECKSUM)
     if data.node_owner is not None:
         arrays["owner"] = data.node_owner
     return {PREFIX + name: array for name, array in arrays.items()}
@@ -87,10 +92,12 @@ def read_with_records(
             f"model: must hold the run's graph or texts, got {type(model).__name__}; "
             "pass the model with which the run was trained"
         )
-    if not layout:
-        if (whole := _as_given(manifest, given, model, read)) is None:
+    if not layout:  # nothing has been forgotten, so no record may have moved
+        whole = _as_given(manifest, given, model, read)
+        if whole is None:
             raise _mismatch(model, "others, or another order")
         return whole
+
     restored = _restored(manifest, layout, model)
     try:
         data, restored_model = read(given, restored)
@@ -99,10 +106,10 @@ def read_with_records(
         data, restored_model = read(pool, restored)
     else:
         # Until the erasure, forgotten samples stay available for scores and replays.
-        if ERASED not in manifest and (
-            whole := _as_given(manifest, given, model, read)
-        ):
-            return _with_owners(*whole, layout)
+        if ERASED not in manifest:
+            whole = _as_given(manifest, given, model, read)
+            if whole is not None:
+                return _with_owners(*whole, layout)
     data = without_departed_tests(data).with_forgotten_replaced()
     return _with_owners(data, restored_model, layout)
 
@@ -117,33 +124,54 @@ def _as_given(
         return None
     data, checked = read(data, remaining)
     retained = remaining.without_forgotten(data)
-    if model.can_grow:
+    if model.can_grow:  # the digest does not cover records that were appended since
         retained = retained.restored(np.arange(count), {})
-    return (data, checked) if _matches(manifest, retained) else None
+    if not _matches(manifest, retained):
+        return None
+    return data, checked
 
 
 def _restored(
     manifest: Mapping[str, Any], layout: Layout, model: ModelWithData
 ) -> ModelWithData:
     """Return the model with the retained records in the run's order."""
-    wanted = layout["checksums"]
-    kept = wanted != 0
-    located = model.find_records(wanted)
-    in_place = np.arange(len(wanted))
-    for rows in (in_place, located):
-        if rows[kept].min() < 0 or rows[kept].max() >= len(model.present):
-            continue
-        sources = np.where(kept, rows, -1)
-        remaining = _without_removed(manifest, model.restored(sources, layout))
-        if remaining is None or not _matches(manifest, remaining):
-            continue
-        if rows is in_place and model.can_grow and len(model.present) > len(rows):
-            further = np.arange(len(rows), len(model.present))
-            return model.restored(np.r_[sources, further], layout)
+    checksums = layout["checksums"]
+    is_retained = checksums != _NO_CHECKSUM
+    found_rows = model.find_records(checksums)
+
+    # The forgotten records are still there or were overwritten, so no other has moved.
+    former_rows = np.arange(len(checksums))
+    remaining = _if_matching(manifest, layout, model, former_rows)
+    if remaining is not None:
+        if model.can_grow and len(model.present) > len(former_rows):
+            # Keep the records that were appended, e.g. for a peer that is to join.
+            appended = np.arange(len(former_rows), len(model.present))
+            sources = np.where(is_retained, former_rows, _CLEARED)
+            return model.restored(np.r_[sources, appended], layout)
         return remaining
-    if absent := np.flatnonzero(kept & (located < 0)).tolist():
+
+    # They were deleted, so the others are wherever their checksums are found.
+    remaining = _if_matching(manifest, layout, model, found_rows)
+    if remaining is not None:
+        return remaining
+    if absent := np.flatnonzero(is_retained & (found_rows < 0)).tolist():
         raise _mismatch(model, f"others at the former indices {first_few(absent)}")
     raise _mismatch(model, "other edges, labels or features")
+
+
+def _if_matching(
+    manifest: Mapping[str, Any], layout: Layout, model: ModelWithData, rows: Index
+) -> ModelWithData | None:
+    """Return the model whose record k is ``rows[k]``, if it has the run's contents."""
+    is_retained = layout["checksums"] != _NO_CHECKSUM
+    needed = rows[is_retained]
+    if needed.min() < 0 or needed.max() >= len(model.present):
+        return None
+    sources = np.where(is_retained, rows, _CLEARED)
+    remaining = _without_removed(manifest, model.restored(sources, layout))
+    if remaining is None or not _matches(manifest, remaining):
+        return None
+    return remaining
 
 
 def _without_removed(
@@ -160,7 +188,8 @@ def _without_removed(
 
 def _matches(manifest: Mapping[str, Any], retained: ModelWithData) -> bool:
     """Return whether the contents are the run's, and the ids if both have some."""
-    stored, now = manifest["data"][CONTENTS], contents_entry(retained)[CONTENTS]
+    stored = manifest["data"][CONTENTS]
+    now = contents_entry(retained)[CONTENTS]
     return all(stored[key] == now[key] for key in stored.keys() & now.keys())
 
 

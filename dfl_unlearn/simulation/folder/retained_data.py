@@ -99,7 +99,15 @@ def retained_entry(
         entry["transform"] = tensors_digest(tensors)
     if STATISTICS in known:
         entry |= statistics_entry(data)
-    rest = _remaining(data)
+    remaining = _remaining(data)
+    facts = _retained_facts(data, remaining)
+    entry |= forgotten_samples_entry(data)
+    entry |= {"fingerprint": _fingerprint(remaining), RETAINED: facts}
+    return entry, files
+
+
+def _retained_facts(data: PeerData, remaining: PeerData) -> dict[str, Any]:
+    """Return what a source without the forgotten samples may no longer show."""
     facts: dict[str, Any] = {
         "peers": data.n,
         "rows": len(data.store),
@@ -110,15 +118,17 @@ def retained_entry(
     }
     if (seed := data.source_records.split_seed) is not None:
         facts["split_seed"] = seed
+    # Another platform rounds extracted features differently, so no hash can match them.
     rounded = data.extractor is not None
-    if (tests := _tests_digest(data, rounded)) != _tests_digest(rest, rounded):
+    tests = _tests_digest(data, rounded)
+    if tests != _tests_digest(remaining, rounded):
         facts[DEPARTED_TESTS] = tests
-    if rounded:  # another platform rounds features differently
-        facts |= {"labels": _labels_digest(rest), "sketch": _sketch(rest).tolist()}
+    if rounded:
+        facts["labels"] = _labels_digest(remaining)
+        facts["sketch"] = _sketch(remaining).tolist()
     elif data.condition is not None and data.store.inputs.ndim == 2:
-        facts["used_columns"] = used_columns(rest.store, rest.test).tolist()
-    marks = forgotten_samples_entry(data)
-    return entry | marks | {"fingerprint": _fingerprint(rest), RETAINED: facts}, files
+        facts["used_columns"] = used_columns(remaining.store, remaining.test).tolist()
+    return facts
 
 
 def store_retained_entry(
@@ -136,11 +146,14 @@ def store_retained_entry(
 
 def read_layout(folder: RunFolder, *, of_records: bool = False) -> Layout:
     """Read the stored layout of the samples, or of the records that a model holds."""
-    return {
-        name.removeprefix(PREFIX): tensor.numpy()
-        for name, tensor in folder.read_tensors(LAYOUT).items()
-        if name.startswith(PREFIX) == of_records
-    }
+    sample_arrays = {}
+    record_arrays = {}
+    for name, tensor in folder.read_tensors(LAYOUT).items():
+        if name.startswith(PREFIX):
+            record_arrays[name.removeprefix(PREFIX)] = tensor.numpy()
+        else:
+            sample_arrays[name] = tensor.numpy()
+    return record_arrays if of_records else sample_arrays
 
 
 def read_retained_data(
@@ -153,46 +166,72 @@ def read_retained_data(
 
     Raises ``error`` if the remaining samples are not those that the run was trained on.
     """
+    absent: list[int] = []
+    for candidate in _candidates(folder, manifest, given, absent):
+        data = _verified(folder, manifest, candidate, from_source=given is None)
+        if data is not None:
+            return data
+    raise error(_mismatch_message(folder, manifest, absent))
+
+
+def _verified(
+    folder: RunFolder, manifest: Mapping[str, Any], data: PeerData, *, from_source: bool
+) -> PeerData | None:
+    """Return a candidate as the run's data, or None if its retained samples differ.
+
+    A candidate ``from_source`` has raw inputs; data that the user gave have features.
+    """
     known = manifest["data"]
     facts = known[RETAINED]
-    absent: list[int] = []
-    for data in _candidates(folder, manifest, given, absent):
-        data = mark_forgotten(data, known)
-        if facts.get(DEPARTED_TESTS) != _tests_digest(data, "sketch" in facts):
-            data = without_departed_tests(data)
-        if ERASED in manifest:  # before an extractor could cache them again
-            data = data.with_forgotten_replaced()
-        if "labels" in facts and facts["labels"] != _labels_digest(_remaining(data)):
-            continue
-        if given is None:
-            data = extract_stored_features(folder, manifest, data)
-        if _fingerprint(_remaining(data)) == known["fingerprint"]:
+    has_rounded_features = "sketch" in facts
+    data = mark_forgotten(data, known)
+    # Test samples of forgotten peers are kept only if they are verifiably the run's.
+    if facts.get(DEPARTED_TESTS) != _tests_digest(data, has_rounded_features):
+        data = without_departed_tests(data)
+    if ERASED in manifest:  # before an extractor could cache them again
+        data = data.with_forgotten_replaced()
+    # Labels are exact on every platform, and rule a candidate out before extraction.
+    if "labels" in facts and facts["labels"] != _labels_digest(_remaining(data)):
+        return None
+    if from_source:
+        data = extract_stored_features(folder, manifest, data)
+    if _fingerprint(_remaining(data)) == known["fingerprint"]:
+        return data
+    if has_rounded_features and not computed_only_here(manifest):
+        data = aligned_with_stored_transform(folder, known, data)
+        stored = torch.tensor(facts["sketch"], dtype=torch.float64)
+        if relative_distance(_sketch(_remaining(data)), stored) <= TOLERANCE:
+            report_tolerance(folder.root)
             return data
-        if "sketch" in facts and not computed_only_here(manifest):
-            data = aligned_with_stored_transform(folder, known, data)
-            stored = torch.tensor(facts["sketch"], dtype=torch.float64)
-            if relative_distance(_sketch(_remaining(data)), stored) <= TOLERANCE:
-                report_tolerance(folder.root)
-                return data
+    return None
+
+
+def _mismatch_message(
+    folder: RunFolder, manifest: Mapping[str, Any], absent: list[int]
+) -> str:
+    """Say that the data are not the run's, and which changes of a source it allows."""
+    known = manifest["data"]
     got = "others"
     if absent:
+        rows = "rows" if len(absent) > 1 else "row"
         got = (
-            f"a source without the former row{'s' * (len(absent) > 1)} "
-            f"{first_few(absent)}, counted from 0, which no request named"
+            f"a source without the former {rows} {first_few(absent)}, counted from 0, "
+            "which no request named"
         )
-    limits = (
-        ""
-        if COUNTED in facts
-        else " for whole requests, starting with the oldest, and in any way once this "
-        "version has erased the run"
-    )
-    raise error(
+    message = (
         f"{folder.root}/manifest.json: data must have the retained samples with the "
         f"fingerprint {known['fingerprint'][:16]}..., got {got}; "
         f"{data_mismatch_remedy(folder, manifest)}. Only forgotten samples may be "
-        f"overwritten, or deleted{limits}"
-        + (f"; {JOINED_ROWS}" if FIRST in (known["recipe"] or ()) else "")
+        "overwritten, or deleted"
     )
+    if COUNTED not in known[RETAINED]:  # an earlier release wrote the entry
+        message += (
+            " for whole requests, starting with the oldest, and in any way once this "
+            "version has erased the run"
+        )
+    if FIRST in (known["recipe"] or ()):
+        message += f"; {JOINED_ROWS}"
+    return message
 
 
 def _candidates(
@@ -205,71 +244,106 @@ def _candidates(
 
     In the end, ``absent`` receives the positions of the samples that were not found.
     """
-    known, facts = manifest["data"], manifest["data"][RETAINED]
-    classes = facts["classes"] and tuple(facts["classes"])
+    known = manifest["data"]
     source: PeerData | Dataset
     if given is None:
         with suppress(DflUnlearnError):  # e.g. a peer has vanished from the source
-            for data in _if_complete(rebuild_raw_data(folder, manifest), manifest):
-                if any(map(is_erased, classes or ())):
+            data = rebuild_raw_data(folder, manifest)
+            if _is_complete(data, known):
+                data = restore_peer_and_class_order(data, manifest)
+                classes = tuple(known[RETAINED]["classes"] or ())
+                if any(map(is_erased, classes)):
+                    # The source may still have the name of an erased class.
                     data = replace(data, classes=classes)
                 yield data
         source = load_source(folder, manifest)
     else:
-        yield from _if_complete(given, manifest)
+        if _is_complete(given, known):
+            yield restore_peer_and_class_order(given, manifest)
         source = with_stored_statistics(given, known)
+
     source = with_stored_inputs(source, known)
     layout = SourceLayout(**read_layout(folder))
-    if given is None and source.preprocessing is not None:
-        # A saved index is read as a feature once deleted rows have left gaps in it.
-        columns = {each[0]: None for each in source.preprocessing.inputs if each}
-        named = [name for name in columns if not is_unnamed(name)]
-        retained = facts["rows"] - len(known["dropped"])
-        none_found = len(missing_rows(source, layout)) >= retained
-        if 0 < len(named) < len(columns) and none_found:
-            with suppress(DflUnlearnError):  # the run has trained on that column
-                source = load_source(folder, manifest, features=named)
-    encoding = Encoding(
-        peer_names=facts["peer_names"] and tuple(facts["peer_names"]),
-        num_classes=facts["num_classes"],
-        classes=classes,
-        used_columns=facts.get("used_columns", ()),
-        labels_counted=facts.get(COUNTED),
-        split_seed=facts.get("split_seed"),
-    )
+    if given is None:
+        source = _without_saved_index(folder, manifest, source, layout)
+    encoding = _stored_encoding(known[RETAINED])
     requests = _forget_sets(manifest, layout)
     with suppress(DataError):  # a candidate with samples that the run cannot have had
         for data in restored_candidates(source, layout, encoding, requests):
             if given is None:
                 data = replace(data, recipe=known["recipe"])
             yield with_stored_statistics(data, known)
-    absent += missing_rows(source, layout).tolist()
+    absent.extend(missing_rows(source, layout).tolist())
 
 
-def _if_complete(data: PeerData, manifest: Mapping[str, Any]) -> Iterator[PeerData]:
-    """Yield the data in the run's order if it has as many peers and samples."""
-    facts = manifest["data"][RETAINED]
-    if max(manifest["data"].get("test_dropped") or [-1]) >= len(data.test_owners):
-        return
-    if (data.n, len(data.store)) == (facts["peers"], facts["rows"]):
-        yield restore_peer_and_class_order(data, manifest)
+def _stored_encoding(facts: Mapping[str, Any]) -> Encoding:
+    """Return how the run numbered peers, classes and columns; JSON has no tuples."""
+    return Encoding(
+        peer_names=facts["peer_names"] and tuple(facts["peer_names"]),
+        num_classes=facts["num_classes"],
+        classes=facts["classes"] and tuple(facts["classes"]),
+        used_columns=facts.get("used_columns", ()),
+        labels_counted=facts.get(COUNTED),
+        split_seed=facts.get("split_seed"),
+    )
+
+
+def _is_complete(data: PeerData, known: Mapping[str, Any]) -> bool:
+    """Return whether the data can be the run's with no sample deleted."""
+    dropped_tests = known.get("test_dropped")
+    if dropped_tests and max(dropped_tests) >= len(data.test_owners):
+        return False
+    facts = known[RETAINED]
+    return bool(data.n == facts["peers"] and len(data.store) == facts["rows"])
+
+
+def _without_saved_index(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    source: PeerData | Dataset,
+    layout: SourceLayout,
+) -> PeerData | Dataset:
+    """Read a table again without its unnamed columns, if no row matches with them.
+
+    A saved index is read as a feature once deleted rows have left gaps in it.
+    """
+    if source.preprocessing is None:
+        return source
+    known = manifest["data"]
+    columns = dict.fromkeys(each[0] for each in source.preprocessing.inputs if each)
+    named = [name for name in columns if not is_unnamed(name)]
+    retained_count = known[RETAINED]["rows"] - len(known["dropped"])
+    no_row_matches = len(missing_rows(source, layout)) >= retained_count
+    if 0 < len(named) < len(columns) and no_row_matches:
+        with suppress(DflUnlearnError):  # the run has trained on that column
+            return load_source(folder, manifest, features=named)
+    return source
 
 
 def _forget_sets(manifest: Mapping[str, Any], layout: SourceLayout) -> list[Mask]:
     """Return the committed forget sets as masks, after those dropped beforehand."""
-    masks = np.zeros((1 + len(manifest["forgotten"]), len(layout.origin)), np.bool_)
-    for mask, request in zip(masks[1:], manifest["forgotten"], strict=True):
-        if request["kind"] in get_args(GraphKind):  # its items are not sample indices
-            continue
-        for k, peer in enumerate(request["peers"]):
-            own = mask[layout.offsets[peer] : layout.offsets[peer + 1]]
-            own[slice(None) if request["kind"] == "peer" else request["items"][k]] = (
-                True
-            )
-    masks[0, manifest["data"]["dropped"]] = True
-    masks[0] &= ~masks[1:].any(axis=0)
+    requested = [_forget_set(request, layout) for request in manifest["forgotten"]]
+    dropped_beforehand = np.zeros(len(layout.origin), np.bool_)
+    dropped_beforehand[manifest["data"]["dropped"]] = True
+    for mask in requested:
+        dropped_beforehand &= ~mask
+    masks = [mask for mask in (dropped_beforehand, *requested) if mask.any()]
     # All are empty if only peers that joined have forgotten samples.
-    return [mask for mask in masks if mask.any()] or [masks[0]]
+    return masks or [dropped_beforehand]
+
+
+def _forget_set(request: Mapping[str, Any], layout: SourceLayout) -> Mask:
+    """Return the samples of a stored request as a mask over the store."""
+    mask = np.zeros(len(layout.origin), np.bool_)
+    if request["kind"] in get_args(GraphKind):  # its items are not sample indices
+        return mask
+    for position, peer in enumerate(request["peers"]):
+        own = mask[layout.offsets[peer] : layout.offsets[peer + 1]]
+        if request["kind"] == "peer":
+            own[:] = True
+        else:
+            own[request["items"][position]] = True
+    return mask
 
 
 def _remaining(data: PeerData) -> PeerData:
