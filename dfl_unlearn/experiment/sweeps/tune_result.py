@@ -1,7 +1,7 @@
 """The result of ``tune``: the chosen protocols, their table and their figure."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -96,11 +96,14 @@ class TuneResult:
 
         Each carries the record of its tuning, which makes its guarantee conditional.
         """
-        return [
-            with_tuning(trial.protocol, self.record if len(search.trials) > 1 else None)
-            for search in self.searches
-            if (trial := self._choice(search))
-        ]
+        protocols = []
+        for search in self.searches:
+            if (trial := self._choice(search)) is None:
+                continue
+            # With a single trial, the forget set has not influenced the settings.
+            record = self.record if len(search.trials) > 1 else None
+            protocols.append(with_tuning(trial.protocol, record))
+        return protocols
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -121,32 +124,14 @@ class TuneResult:
         """
         import pandas as pd
 
-        bounded = any(t.time_is_lower_bound for s in self.searches for t in s.trials)
-        return pd.DataFrame(
-            {
-                "method": search.name,
-                "trial": number,
-                "settings": format_settings_line(trial.values),
-                "objective": trial.objective,
-                **trial.scores,
-                "cost": trial.cost,
-                "preparation": trial.preparation,
-                "claim": self._claim(search, trial).status,
-                "eligible": any(trial is t for t in search.within(self.max_cost)),
-                "chosen": trial is self._choice(search),
-                "reason": trial.reason,
-                "validation-accuracy": trial.accuracy,
-                "signal-left": trial.left,
-                "bytes": trial.bytes,
-                "simulated-time": trial.time,
-                **({LOWER_BOUND: trial.time_is_lower_bound} if bounded else {}),
-                "guarantee": str(self._claim(search, trial)),
-                "objective-before": trial.untouched,
-                "validation-accuracy-before": trial.untouched_accuracy,
-            }
+        frame = pd.DataFrame(
+            self._frame_row(search, number, trial)
             for search in self.searches
             for number, trial in enumerate(search.trials, 1)
         )
+        if LOWER_BOUND in frame and not frame[LOWER_BOUND].any():
+            del frame[LOWER_BOUND]  # all times are exact
+        return frame
 
     def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
         """Draw each protocol's best objective at each budget, on validation samples.
@@ -173,11 +158,12 @@ class TuneResult:
                 ]
                 higher = self.direction == "higher"
                 lines[search.name] = best_at_each_cost(points, higher=higher)
+        complete = self._complete
         panel = CostPanel(
             title="Best trial within each budget, on validation samples",
             column=self.objective,
             lines=lines,
-            untouched=self._complete.untouched if self._complete else math.nan,
+            untouched=math.nan if complete is None else complete.untouched,
             retrained=self.retrained,
             budgets=True,
         )
@@ -213,116 +199,212 @@ class TuneResult:
             )
         return rule
 
+    def _badness(self, objective: float) -> float:
+        """Return a value of the objective on a scale on which lower is better."""
+        return -objective if self.direction == "higher" else objective
+
+    def _best_scoring(self, trials: Sequence[TuningTrial]) -> TuningTrial:
+        """Return the trial with the best objective, and of equal ones the first."""
+        return min(trials, key=lambda trial: self._badness(trial.objective))
+
     def _choice(self, search: ProtocolSearch) -> TuningTrial | None:
         """Return the best trial within the budget, and of equal ones the first."""
-        sign = -1 if self.direction == "higher" else 1
         eligible = search.within(self.max_cost)
-        if not (self.spares_accuracy and eligible):
-            return min(eligible, key=lambda trial: sign * trial.objective, default=None)
+        if not eligible:
+            return None
+        if not self.spares_accuracy:
+            return self._best_scoring(eligible)
         # The gap also punishes an accuracy above retraining's, and so rewards damage.
         intact = [t for t in eligible if not any(other.beats(t) for other in eligible)]
-        intact.sort(key=lambda trial: sign * trial.objective)
+        intact.sort(key=lambda trial: self._badness(trial.objective))
         best = intact[0].objective
         close = [t for t in intact if abs(t.objective - best) <= _SAME_GAP]
         return min(close, key=lambda trial: trial.share_of(self.max_cost))
 
     def _claim(self, search: ProtocolSearch, trial: TuningTrial) -> GuaranteeStatement:
+        """Return a trial's guarantee; choosing among several makes it conditional."""
         if trial.guarantee.holds and len(search.trials) > 1:
             return replace(trial.guarantee, status="certified_conditional")
         return trial.guarantee
 
-    def _text_table(self) -> TextTable:
-        def score(value: float) -> str:
-            return self.objective.format_value(value).removesuffix(" %")
+    def _frame_row(
+        self, search: ProtocolSearch, number: int, trial: TuningTrial
+    ) -> dict[str, Any]:
+        """Return the row of ``to_frame`` for a search's trial of this number."""
+        claim = self._claim(search, trial)
+        return {
+            "method": search.name,
+            "trial": number,
+            "settings": format_settings_line(trial.values),
+            "objective": trial.objective,
+            **trial.scores,
+            "cost": trial.cost,
+            "preparation": trial.preparation,
+            "claim": claim.status,
+            "eligible": any(trial is t for t in search.within(self.max_cost)),
+            "chosen": trial is self._choice(search),
+            "reason": trial.reason,
+            "validation-accuracy": trial.accuracy,
+            "signal-left": trial.left,
+            "bytes": trial.bytes,
+            "simulated-time": trial.time,
+            LOWER_BOUND: trial.time_is_lower_bound,
+            "guarantee": str(claim),
+            "objective-before": trial.untouched,
+            "validation-accuracy-before": trial.untouched_accuracy,
+        }
 
+    @property
+    def _has_accuracy(self) -> bool:
+        """Whether the table has columns for accuracy, which a regression lacks."""
         accuracies = (t.accuracy for search in self.searches for t in search.trials)
-        scored = any(map(math.isfinite, accuracies))
-        others = [kind for kind in cost_limits(self.max_cost) if kind != "gradients"]
-        rows, chosen = [], {}
-        if (complete := self._complete) and math.isfinite(complete.untouched):
-            row = ["", "", *(score(complete.untouched), _percent(0)) * 2]
-            row += [_percent(complete.untouched_accuracy)] * 2 * scored
-            row += [_percent(0)] * (len(others) + 1)
-            rows.append([_NOTHING, *row, ""])
+        return any(map(math.isfinite, accuracies))
+
+    @property
+    def _further_costs(self) -> list[str]:
+        """The costs besides gradients that the budget limits; each has a column."""
+        return [kind for kind in cost_limits(self.max_cost) if kind != "gradients"]
+
+    def _text_table(self) -> TextTable:
+        """Return the table with one row per protocol, after that of doing nothing."""
+        rows = []
+        chosen_values = {}
+        complete = self._complete
+        if complete is not None and math.isfinite(complete.untouched):
+            rows.append(self._row_of_doing_nothing(complete))
         for search in self.searches:
-            if (trial := self._choice(search)) is None:
-                why = "over budget" if search.comparable else search.trials[0].reason
-                rows.append([search.name, Note.of(why).short])
-                continue
-            claim, first = self._claim(search, trial), search.trials[0]
-            costs = first.cost, trial.cost, trial.preparation
-            given, tuned, preparation = (_percent(cost) for cost in costs)
-            counts = map(str, (len(search.trials), len(search.within(self.max_cost))))
-            guarantee = claim.with_epsilon(trial.epsilon)
-            row = [*counts, score(first.objective), given]
-            row += [score(trial.objective), tuned]
-            row += [_percent(first.accuracy), _percent(trial.accuracy)] * scored
-            row += [
-                "≥ " * (kind == "time" and trial.time_is_lower_bound)
-                + _percent(trial.costs[kind])
-                for kind in others
-            ]
-            rows.append([search.name, *row, preparation, guarantee])
-            chosen[search.name] = format_settings_line(trial.values) or "as given"
-        unit = " (%)" * (self.objective.unit == "fraction")
-        name = self.objective.metric
-        budget = self._format_costs(cost_limits(self.max_cost), "g")
-        budget = budget and f" at a cost of at most {budget}"
-        seeds = ", ".join(map(str, self.record.seeds))
+            if (trial := self._choice(search)) is not None:
+                rows.append(self._row_of_choice(search, trial))
+                values = format_settings_line(trial.values)
+                chosen_values[search.name] = values or "as given"
+            elif search.comparable:
+                rows.append([search.name, Note.of("over budget").short])
+            else:  # no trial has results
+                rows.append([search.name, Note.of(search.trials[0].reason).short])
+        title = f"Tuned for the {_BEST[self.direction]} {self.objective.metric}"
+        if budget := self._format_costs(cost_limits(self.max_cost), "g"):
+            title += f" at a cost of at most {budget}"
         return TextTable(
-            head=[
-                *("", "trials", "eligible"),
-                *(f"default {name}{unit}", "default cost (%)"),
-                *(f"tuned {name}{unit}", "tuned cost (%)"),
-                *("default accuracy (%)", "tuned accuracy (%)") * scored,
-                *(f"tuned {kind} (%)" for kind in others),
-                *("preparation (%)", "guarantee"),
-            ],
-            sections=[(f"Tuned for the {_BEST[self.direction]} {name}{budget}", rows)],
-            caption=f"Costs are gradients relative to retrain. Scores are from "
-            f"{counted(self.validation_samples, 'validation sample')} and the "
-            f"seed{'s' * (len(self.record.seeds) > 1)} {seeds}; report a benchmark on "
-            f"other seeds. {self._rule} The chosen values are:",
-            legend=chosen,
+            head=self._headings(),
+            sections=[(title, rows)],
+            caption=self._caption(),
+            legend=chosen_values,
             notes=self.notes,
             split_at=7,
             directions={},
             best=[()],
         )
 
+    def _headings(self) -> list[str]:
+        objective = self.objective.metric
+        if self.objective.unit == "fraction":
+            objective += " (%)"
+        headings = ["", "trials", "eligible"]
+        headings += [f"default {objective}", "default cost (%)"]
+        headings += [f"tuned {objective}", "tuned cost (%)"]
+        if self._has_accuracy:
+            headings += ["default accuracy (%)", "tuned accuracy (%)"]
+        headings += [f"tuned {kind} (%)" for kind in self._further_costs]
+        return [*headings, "preparation (%)", "guarantee"]
+
+    def _row_of_doing_nothing(self, complete: TuningTrial) -> list[str]:
+        """Return the row of the original models; default and tuned cells agree."""
+        score = self._format_score(complete.untouched)
+        no_cost = _percent(0)
+        row = [_NOTHING, "", "", score, no_cost, score, no_cost]
+        if self._has_accuracy:
+            accuracy = _percent(complete.untouched_accuracy)
+            row += [accuracy, accuracy]
+        row += [no_cost for _ in self._further_costs]
+        return [*row, no_cost, ""]
+
+    def _row_of_choice(self, search: ProtocolSearch, trial: TuningTrial) -> list[str]:
+        """Return the row that compares the chosen trial with the given settings."""
+        default = search.trials[0]
+        eligible = search.within(self.max_cost)
+        row = [search.name, str(len(search.trials)), str(len(eligible))]
+        row += [self._format_score(default.objective), _percent(default.cost)]
+        row += [self._format_score(trial.objective), _percent(trial.cost)]
+        if self._has_accuracy:
+            row += [_percent(default.accuracy), _percent(trial.accuracy)]
+        for kind in self._further_costs:
+            cost = _percent(trial.costs[kind])
+            if kind == "time" and trial.time_is_lower_bound:
+                cost = f"≥ {cost}"
+            row.append(cost)
+        guarantee = self._claim(search, trial).with_epsilon(trial.epsilon)
+        return [*row, _percent(trial.preparation), guarantee]
+
+    def _caption(self) -> str:
+        samples = counted(self.validation_samples, "validation sample")
+        noun = "seeds" if len(self.record.seeds) > 1 else "seed"
+        seeds = ", ".join(map(str, self.record.seeds))
+        return (
+            f"Costs are gradients relative to retrain. Scores are from {samples} and "
+            f"the {noun} {seeds}; report a benchmark on other seeds. {self._rule} The "
+            "chosen values are:"
+        )
+
+    def _format_score(self, value: float) -> str:
+        """Format a value of the objective without its unit, which the heading has."""
+        return self.objective.format_value(value).removesuffix(" %")
+
     def _format_costs(self, costs: Mapping[str, float], style: str) -> str:
         """Format those costs that the budget limits."""
-        named = isinstance(self.max_cost, Mapping)
-        return ", ".join(
-            f"{100 * costs[kind]:{style}} %" + f" of the {kind}" * named
-            for kind in cost_limits(self.max_cost)
-        )
+        parts = []
+        for kind in cost_limits(self.max_cost):
+            part = f"{100 * costs[kind]:{style}} %"
+            if isinstance(self.max_cost, Mapping):  # a plain number names no kind
+                part += f" of the {kind}"
+            parts.append(part)
+        return ", ".join(parts)
 
     def _choice_notes(
         self, search: ProtocolSearch, trial: TuningTrial
     ) -> Iterator[str]:
         """Yield which trials, or doing nothing, score better than the chosen one."""
-        sign = -1 if self.direction == "higher" else 1
-        text, metric = self.objective.format_value, self.objective.metric
+        text = self.objective.format_value
+        metric = self.objective.metric
         eligible = search.within(self.max_cost)
-        best = min(eligible, key=lambda one: sign * one.objective)
+        best = self._best_scoring(eligible)
+        # A difference that the table's rounding hides needs no explanation.
         if text(best.objective) != text(trial.objective):
             number = next(k for k, one in enumerate(search.trials, 1) if one is best)
-            why = "it ties with the chosen one and costs more"
             if any(other.beats(best) for other in eligible):
                 why = "another forgets as well and is more accurate"
+            else:
+                why = "it ties with the chosen one and costs more"
             yield (
                 f"{search.name}: trial {number} has the best {metric}, "
                 f"{text(best.objective)}, but {why}."
             )
-        if sign * trial.objective > sign * trial.untouched:
+        if self._badness(trial.objective) > self._badness(trial.untouched):
             yield (
                 f"{search.name}: doing nothing has a better {metric} than the chosen "
                 "trial."
             )
 
+    def _edge_notes(self, search: ProtocolSearch, trial: TuningTrial) -> Iterator[str]:
+        """Yield the chosen values at an edge of their range, if it can be widened."""
+        for key, value in trial.values.items():
+            edge = edge_of(search.space[key], value)
+            if not edge:
+                continue
+            is_count = isinstance(value, int)
+            if is_count and edge == "low" and value in (0, 1):
+                continue  # no smaller count exists
+            is_largest_count = is_count and edge == "high"
+            if is_largest_count and trial.share_of(self.max_cost) >= _AT_THE_BUDGET:
+                continue  # more work would exceed the budget
+            yield (
+                f"{search.name}: {key}={value:g} is at the {edge} edge of its range, "
+                f"{_format_range(search.space[key])}; a wider one may be better."
+            )
+
     def _notes(self, search: ProtocolSearch) -> Iterator[str]:
-        name, trial = search.name, self._choice(search)
+        """Yield the warnings about one protocol's search."""
+        name = search.name
+        trial = self._choice(search)
         if not search.comparable:
             yield missing_note(name, search.trials[0].reason)
             return
@@ -350,17 +432,7 @@ class TuneResult:
                 f"{name} had {len(search.trials)} of {self.trials} trials, since its "
                 f"search space {why}; see the argument space."
             )
-        for key, value in trial.values.items():
-            edge = edge_of(search.space[key], value)
-            counts_work = edge == "high" and isinstance(value, int)
-            if counts_work and trial.share_of(self.max_cost) >= _AT_THE_BUDGET:
-                continue
-            least_count = edge == "low" and isinstance(value, int) and value in (0, 1)
-            if edge and not least_count:
-                yield (
-                    f"{name}: {key}={value:g} is at the {edge} edge of its range, "
-                    f"{_format_range(search.space[key])}; a wider one may be better."
-                )
+        yield from self._edge_notes(search, trial)
         yield from self._choice_notes(search, trial)
 
 

@@ -51,6 +51,7 @@ _MOST_WORK = 1_000_000_000  # peers * samples * parameters
 _MOST_SAMPLES = 1024
 _LEAST_SAMPLES = 32
 _LEAST_PEERS = 4
+_SAMPLES_BEFORE_PEERS = 256  # further peers are scored only if each gets this many
 
 
 def forgets_poison(data: PeerData, request: ForgetRequest) -> bool:
@@ -58,8 +59,9 @@ def forgets_poison(data: PeerData, request: ForgetRequest) -> bool:
     if data.backdoor is None:
         return False
     forgotten = data.origin[request.mask(data)]
-    unknown = not data.backdoor.poisoned
-    return unknown or bool(np.isin(forgotten, data.backdoor.poisoned).any())
+    if not data.backdoor.poisoned:  # unknown, so any sample may carry the trigger
+        return True
+    return bool(np.isin(forgotten, data.backdoor.poisoned).any())
 
 
 def note_on_outcome(
@@ -75,7 +77,12 @@ def note_on_outcome(
     from_scratch = support_of(outcome.protocol).refits_preprocessing
     if outcome.request.is_nothing or outcome.status == "incomplete" or from_scratch:
         return ""
-    stronger = optional_method(outcome.protocol, "stronger_setting")
+    stronger_setting = ""
+    if suggest := optional_method(outcome.protocol, "stronger_setting"):
+        stronger_setting = suggest(outcome.run, outcome.request)
+    owner_name = ""
+    if owner is not None:
+        owner_name = format_peer(outcome.run.topology.labels, owner)
     return forgetting_note(
         name,
         "none" if outcome.certificate is None else outcome.certificate.status,
@@ -85,8 +92,8 @@ def note_on_outcome(
         samples=outcome.request.size(outcome.run.data),
         estimated=estimated,
         label=outcome.label,
-        stronger=stronger(outcome.run, outcome.request) if stronger else "",
-        owner="" if owner is None else format_peer(outcome.run.topology.labels, owner),
+        stronger=stronger_setting,
+        owner=owner_name,
     )
 
 
@@ -107,24 +114,35 @@ class ForgettingScores:
         self._outcome = outcome
         self._forgotten = outcome.request.mask(run.data)
         predictions = _MOST_WORK // run.model.size
-        most_peers = int(np.clip(predictions // 256, _LEAST_PEERS, MOST_PEERS))
-        members = outcome.members
-        self._peers: list[int] = evenly_spaced(
-            torch.tensor(members), most_peers
-        ).tolist()
-        shares = np.bincount(run.data.owner[self._forgotten], minlength=run.data.n)
-        owners = members[shares[members] > 0]
-        largest = np.argsort(-shares[owners], kind="stable")[:most_peers]
-        self._owners: list[int] = owners[largest].tolist()
-        affordable = predictions // len(self._peers)
-        self._size = int(np.clip(affordable, _LEAST_SAMPLES, _MOST_SAMPLES))
-        self._metric = f"forget-{run.score}"
-        poisoned = run.score == "accuracy" and forgets_poison(run.data, outcome.request)
-        scored = with_scored_backdoor(run.data, self._forgotten)
-        if poisoned and triggered_samples(scored, 1) is not None:
-            self._metric = TRIGGER
+        affordable_peers = predictions // _SAMPLES_BEFORE_PEERS
+        most_peers = int(np.clip(affordable_peers, _LEAST_PEERS, MOST_PEERS))
+        members = torch.tensor(outcome.members)
+        self._peers: list[int] = evenly_spaced(members, most_peers).tolist()
+        self._owners = self._largest_owners(most_peers)
+        affordable_samples = predictions // len(self._peers)
+        self._size = int(np.clip(affordable_samples, _LEAST_SAMPLES, _MOST_SAMPLES))
+        self._metric = self._choose_metric()
+
+    def _largest_owners(self, count: int) -> list[int]:
+        """Return the remaining peers with the most forgotten samples, in that order."""
+        data = self._outcome.run.data
+        members = self._outcome.members
+        forgotten = np.bincount(data.owner[self._forgotten], minlength=data.n)
+        owners = members[forgotten[members] > 0]
+        order = np.argsort(-forgotten[owners], kind="stable")
+        largest: list[int] = owners[order[:count]].tolist()
+        return largest
+
+    def _choose_metric(self) -> str:
+        """Return the metric that shows best whether the forget set has an effect."""
+        run = self._outcome.run
         if run.model.generates and len(self._classes_gone):
-            self._metric = DRAWN
+            return DRAWN  # how often a generator still draws a forgotten class
+        if run.score == "accuracy" and forgets_poison(run.data, self._outcome.request):
+            scored = with_scored_backdoor(run.data, self._forgotten)
+            if triggered_samples(scored, 1) is not None:
+                return TRIGGER
+        return f"forget-{run.score}"
 
     @cached_property
     def _classes_gone(self) -> NDArray[np.int64]:
@@ -134,74 +152,103 @@ class ForgettingScores:
 
     def line(self) -> dict[str, str]:
         """Return the summary's line by its heading."""
-        if not self._forgotten.any():
+        if self._outcome.request.is_nothing:
+            return {}
+        if not self._forgotten.any():  # e.g. only edges of a graph are removed
             why = "no labelled sample is removed, so use compare to measure it"
-            return {} if self._outcome.request.is_nothing else {"forgetting": why}
+            return {"forgetting": why}
         means = self._means(self._peers)
         text = f"{means['after']:.4f}, before {means['before']:.4f}"
         if "reference" in means:
             text += f", retrained {means['reference']:.4f}"
-        samples = len(self._samples(self._outcome.run.data))
-        peers = len(self._peers)
-        if self._metric == DRAWN:
-            text += f" (on {peers} peers)" * (peers < len(self._outcome.members))
-        elif samples == self._size or peers < len(self._outcome.members):
-            text += f" (on {samples:,} samples and {peers} peers)"
-        if unjudged := self.why_unjudged():
-            unjudged = f"; not judged {unjudged}"
-        lines = {TITLES[self._metric]: text + self._owners_score() + unjudged}
+        text += self._subset_remark() + self._owners_score()
+        if why := self.why_unjudged():
+            text += f"; not judged {why}"
+        lines = {TITLES[self._metric]: text}
         if note := ambiguous_backdoor_note(self._outcome.run.data, self._forgotten):
             lines["backdoors"] = note
         return lines
 
     def note(self, name: str) -> str:
         """Return the note if half of a signal stays, on average or at an owner."""
-        estimated = self._outcome.reference is None
-        if not self._forgotten.any() or (estimated and np.isnan(self._expected).all()):
+        if not self._forgotten.any():
             return ""
-        for owner in (None, *self._worst_owners):
-            means = self._judged(self._peers if owner is None else [owner])
+        estimated = self._outcome.reference is None
+        if estimated and np.isnan(self._expected).all():
+            return ""  # nothing tells how retraining would score
+
+        def note_on(peers: list[int], owner: int | None = None) -> str:
+            means = self._judged(peers)
             by_world = {world: {self._metric: mean} for world, mean in means.items()}
-            if note := note_on_outcome(
+            return note_on_outcome(
                 name, self._outcome, by_world, estimated=estimated, owner=owner
-            ):
+            )
+
+        if note := note_on(self._peers):
+            return note
+        # The mean can hide that an owner's own model still remembers.
+        for owner in self._worst_owners:
+            if note := note_on([owner], owner):
                 return note
         return ""
 
     def why_unjudged(self) -> str:
         """Say why the lack of a note shows nothing; "" if it does, or need not."""
         outcome = self._outcome
-        if not (needs_judging(outcome) and self._forgotten.any()) or self.note(""):
+        if not needs_judging(outcome) or not self._forgotten.any():
+            return ""
+        if self.note(""):  # it has been judged, and has failed
             return ""
         # Other estimates of retraining can reveal a failure, but confirm no success.
-        is_known = (
+        is_retraining_known = (
             outcome.reference is not None
             or self._metric in (TRIGGER, DRAWN)
             or self._is_class
         )
-        groups = [self._peers, *([owner] for owner in self._owners)] if is_known else []
-        samples = int(self._forgotten.sum())
-        for means in map(self._judged, groups):
-            if clearly_changed(
-                self._metric, means["before"], means["reference"], samples
-            ):
-                return ""
+        if is_retraining_known and self._retraining_has_clear_effect():
+            return ""
         if outcome.reference is None:
             return "without reference=True"
         return "for lack of a clear effect of retraining"
 
+    def _retraining_has_clear_effect(self) -> bool:
+        """Return whether retraining changes the score, on average or at an owner."""
+        groups = [self._peers, *([owner] for owner in self._owners)]
+        return any(
+            self._clearly_changed(means["before"], means["reference"])
+            for means in map(self._judged, groups)
+        )
+
+    def _clearly_changed(self, old: float, new: float) -> bool:
+        return clearly_changed(self._metric, old, new, int(self._forgotten.sum()))
+
+    def _subset_remark(self) -> str:
+        """Say on how many peers and samples it is measured, unless these are all."""
+        peers = len(self._peers)
+        omits_peers = peers < len(self._outcome.members)
+        if self._metric == DRAWN:  # it is measured on generated images
+            return f" (on {peers} peers)" if omits_peers else ""
+        samples = len(self._samples(self._outcome.run.data))
+        may_omit_samples = samples == self._size
+        if omits_peers or may_omit_samples:
+            return f" (on {samples:,} samples and {peers} peers)"
+        return ""
+
     def _owners_score(self) -> str:
         """Describe the owner that remembers most, if it differs from the mean."""
-        mean, samples = self._means(self._peers)["after"], int(self._forgotten.sum())
-        for owner in self._worst_owners[:1]:
-            own = self._means([owner])
-            pairs = (own["after"], mean), (mean, own["after"])
-            if any(clearly_changed(self._metric, *pair, samples) for pair in pairs):
-                return f"; at the owner {own['after']:.4f}, before {own['before']:.4f}"
+        if not self._worst_owners:  # all have left the network
+            return ""
+        mean = self._means(self._peers)["after"]
+        own = self._means([self._worst_owners[0]])
+        # ``clearly_changed`` tests only the direction of forgetting.
+        remembers_more = self._clearly_changed(own["after"], mean)
+        if remembers_more or self._clearly_changed(mean, own["after"]):
+            return f"; at the owner {own['after']:.4f}, before {own['before']:.4f}"
         return ""
 
     @cached_property
     def _worst_owners(self) -> list[int]:
+        """The owners, first the one that remembers most: by high score or low error."""
         is_error = self._metric in ("forget-mse", "forget-loss")
         after = self._scores["after"].tolist()
         return sorted(self._owners, key=after.__getitem__, reverse=not is_error)
@@ -238,29 +285,33 @@ class ForgettingScores:
     def _expected(self) -> float | Floats:
         """An estimate of retraining's score; NaN if it may score like the original."""
         run = self._outcome.run
-        data = run.data
-        retained = data.keep & ~self._forgotten
         if self._metric == TRIGGER:
-            data = with_scored_backdoor(data, self._forgotten)
-            assert data.backdoor is not None
-            poisoned = data.backdoor.poisoned
-            if not poisoned or np.isin(data.origin[retained], poisoned).any():
-                return math.nan  # the retain set may teach the backdoor too
-            # A trigger without effect leaves the ordinary errors towards the target.
-            others = data.test.labels.numpy() != data.backdoor.target
-            clean = stratified(data.test, others, self._size)
-            targets = torch.full_like(clean.labels, data.backdoor.target)
-            return self._score(run, TensorBatch(clean.inputs, targets))
-        if self._metric == DRAWN:
+            return self._success_rate_without_backdoor()
+        if self._metric == DRAWN:  # a class that was never seen is never drawn
             return 0.0
-        if run.score not in ("accuracy", "mse") or data.label_columns:
+        if run.score not in ("accuracy", "mse") or run.data.label_columns:
             return math.nan
-        if self._is_class:
+        if self._is_class:  # a class that was never seen is never predicted
             return 0.0
         if isinstance(run.model, ModelOnGraph):  # its inputs are numbers of nodes
             return math.nan
         with limited_threads(run.config.threads):
-            return contradicted_score(data, self._forgotten)
+            return contradicted_score(run.data, self._forgotten)
+
+    def _success_rate_without_backdoor(self) -> float | Floats:
+        """Estimate the attack success rate of retraining; NaN if poison may remain."""
+        run = self._outcome.run
+        retained = run.data.keep & ~self._forgotten
+        data = with_scored_backdoor(run.data, self._forgotten)
+        assert data.backdoor is not None
+        poisoned = data.backdoor.poisoned
+        if not poisoned or np.isin(data.origin[retained], poisoned).any():
+            return math.nan  # the retain set may teach the backdoor too
+        # A trigger without effect leaves the ordinary errors towards the target.
+        others = data.test.labels.numpy() != data.backdoor.target
+        clean = stratified(data.test, others, self._size)
+        targets = torch.full_like(clean.labels, data.backdoor.target)
+        return self._score(run, TensorBatch(clean.inputs, targets))
 
     def _samples(self, data: PeerData) -> TensorBatch:
         if self._metric != TRIGGER:
@@ -289,14 +340,17 @@ class ForgettingScores:
                     judge.drawn(x, self._classes_gone) for x in params[peers]
                 ]
             return by_peer
-        groups = [(run.model, params[peers])]
-        if peers_with_operators(source.personal):
+        if peers_with_operators(source.personal):  # each then has a model of its own
             groups = [
                 (run.model.personalized(source.personal.get(i, {})), params[[i]])
                 for i in peers
             ]
+        else:
+            groups = [(run.model, params[peers])]
         classes = run.data.num_classes
         with limited_threads(run.config.threads), on_run_device(run.config):
             scores = [mean_scores(*group, samples, classes) for group in groups]
         by_peer[peers] = np.concatenate(scores)
-        return -by_peer if run.score in ("mse", "loss") else by_peer
+        if run.score in ("mse", "loss"):  # ``mean_scores`` negates errors
+            return -by_peer
+        return by_peer
