@@ -34,8 +34,9 @@ symbol                          name here
 
 Each variant defines its correction, noise and certificate text in one module:
 ``mean_model_variant``, ``local_model_variants``, ``fixed_point_variant`` and
-``requester_only_variant``. The tests in ``test_newton_against_loops.py`` repeat each
-in NumPy, with the plain loops over samples of ``tests/oracles/softmax_objective.py``.
+``requester_only_variant``. Each is repeated in NumPy by
+``tests/unlearning/protocols/newton/test_newton_against_loops.py``, with the plain loops
+over samples of ``tests/oracles/softmax_objective.py``.
 
 The guarantee is relative to the exact target plus the same noise and post-processing,
 not to a finite retraining run.

@@ -31,7 +31,9 @@ symbol                          name here
 ==============================  ==================================================
 
 ``variants`` has the other ways to bound the initial distance, which determines the
-noise, and ``gradient_alignment`` the other steps at u.
+noise, and ``gradient_alignment`` the other steps at u. The whole walk is a plain NumPy
+loop in ``test_every_hop_is_that_of_the_loop``, in
+``tests/unlearning/protocols/rr_du/test_walk_against_loops.py``.
 
 Deviations from the paper: the walk starts from the common model of the last training
 round instead of u's local model, because its distance to the retain-set minimizer can
@@ -283,7 +285,8 @@ def walk_token(
             token.descend(token.holder_gradient(holder, hop), hop)
     peers.notes.extend(token.notes())
     # 6. All peers adopt the last model.
-    last, nbytes = int(route.holders[route.last]), peers.run.state.params[0].nbytes
+    last = int(route.holders[route.last])
+    nbytes = peers.run.state.params[0].nbytes
     how = token.protocol.dissemination
     peers.adopt(
         peers.broadcast(last, token.theta, "final model", how=how, nbytes=nbytes)
