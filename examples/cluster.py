@@ -20,5 +20,5 @@ plot(spread, "topology", peer=27, rounds=[4], positions=grid).save("torus.png")
 
 # %%
 # Starting Ray takes longer than this small run. ``engine="auto"`` starts in one process
-# and switches to workers only if that is faster (see :doc:`/docs/benchmarks`).
+# and switches to workers only if that is faster (see :doc:`/benchmarks/measurements`).
 # :doc:`/docs/running` has the commands for Slurm and for a Ray cluster.

@@ -4,10 +4,15 @@
 
 The ``python`` blocks of a page run in order, as one script. A ``text`` block that comes
 next after one of them shows what it prints; a line ``...`` stands for omitted lines.
-The lines between ``<!-- list: KIND -->`` and ``<!-- end -->`` list a registry.
+The lines between ``<!-- list: KIND -->`` and ``<!-- end -->`` list a registry, or for
+the kind ``support`` what each protocol supports.
+
+To see what another processor may print, set ``ATEN_CPU_CAPABILITY=default`` and
+``MKL_CBWR=COMPATIBLE`` for the tests of the pages.
 """
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -34,6 +39,7 @@ for line, code in json.load(sys.stdin).items():
 with open("answers.json", "w") as file:
     json.dump(answers, file)
 """
+ARITHMETIC = ("ATEN_CPU_CAPABILITY", "MKL_CBWR")
 OMITTED = "..."
 NUMBER = re.compile(r"(\d+(?:,\d{3})*(?:\.\d+)?)")
 LIST = re.compile(r"(<!-- list: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -100,6 +106,7 @@ def run_examples(path, folder):
             "PATH": "",
             "HOME": str(folder),
             "OMP_NUM_THREADS": "1",  # as conftest.py says
+            **{name: os.environ[name] for name in ARITHMETIC if name in os.environ},
         },
         stdout=subprocess.DEVNULL,
         check=True,
@@ -141,12 +148,27 @@ def printed_counterparts(shown, printed):
     return max(passages(0, 0), key=identical_lines, default=None)
 
 
-def is_real_output(shown, printed):
-    """Whether the words are the printed ones, and the numbers nearly so.
+def tolerance(figure):
+    """How far a shown number may be off, since another processor rounds differently.
 
-    Another processor may round differently, so a number may be off by 2 %, or by two
-    units of its last decimal.
+    That is 2 %, or two units of its last decimal. A number that may be a score, as a
+    percentage or as a fraction, is also held to half a point, or to one such unit if it
+    is printed more coarsely. The examples of ``fast-retrain`` on a neural network come
+    closest: its summed steps amplify rounding, and one test image is 0.28 points.
     """
+    value = float(figure.replace(",", ""))
+    decimals = len(figure.partition(".")[2])
+    unit = 10**-decimals
+    allowed = max(0.02 * value, 2 * unit if decimals else 0)
+    if value > 100:
+        return allowed
+    is_fraction = value <= 1 and decimals >= 2
+    point = 0.01 if is_fraction else 1
+    return min(allowed, max(point / 2, unit))
+
+
+def is_real_output(shown, printed):
+    """Whether the words are the printed ones, and the numbers nearly so."""
     counterparts = printed_counterparts(shown, printed)
     if counterparts is None:
         return False
@@ -155,9 +177,7 @@ def is_real_output(shown, printed):
     )
     for figure, real_figure in pairs:
         value, real = (float(x.replace(",", "")) for x in (figure, real_figure))
-        decimals = len(figure.partition(".")[2])
-        rounding = 2.01 * 10**-decimals if decimals else 0
-        if abs(value - real) > max(0.02 * real, rounding):
+        if abs(value - real) > 1.001 * tolerance(figure):
             return False
     return True
 
@@ -177,9 +197,15 @@ def registry_table(kind):
     return "\n".join(rows)
 
 
+def generated_table(kind):
+    from tests.support.supported_settings import support_table
+
+    return support_table() if kind == "support" else registry_table(kind)
+
+
 def with_current_lists(text):
-    """A page whose generated lists are those of the registries."""
-    return LIST.sub(lambda at: f"{at[1]}\n{registry_table(at[2])}\n\n{at[3]}", text)
+    """A page whose generated lists are those of the present code."""
+    return LIST.sub(lambda at: f"{at[1]}\n{generated_table(at[2])}\n\n{at[3]}", text)
 
 
 def refresh(path):

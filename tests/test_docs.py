@@ -6,6 +6,7 @@ import tomllib
 import numpy as np
 import pandas as pd
 import pytest
+from PIL import Image
 
 from dfl_unlearn.experiment.config_files import read_experiment
 from tests.manual import (
@@ -81,13 +82,48 @@ def test_a_shown_output_may_differ_only_by_rounding_and_marked_gaps(shown, is_re
 
 
 @pytest.mark.parametrize(
-    "path",
-    [path for path in DOCUMENTS if LIST.search(path.read_text())],
-    ids=lambda p: str(p.relative_to(ROOT)),
+    ("shown", "printed", "is_real"),
+    [
+        ("92.7", "92.2", True),
+        ("92.7", "92.1", False),
+        ("91.0", "92.7", False),
+        ("0.9270", "0.9320", True),
+        ("0.9270", "0.9330", False),
+        ("0.85", "0.86", True),
+        ("0.85", "0.87", False),
+        ("78%", "79%", True),
+        ("0.004", "0.008", False),
+        ("25,766 gradients", "25,900 gradients", True),
+        ("25,766 gradients", "26,500 gradients", False),
+    ],
 )
-def test_generated_lists_are_those_of_the_registries(path):
+def test_a_shown_score_may_be_off_by_half_a_point(shown, printed, is_real):
+    assert is_real_output(shown, printed) == is_real
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        pytest.param(
+            path,
+            id=str(path.relative_to(ROOT)),
+            marks=pytest.mark.long if "list: support" in path.read_text() else (),
+        )
+        for path in DOCUMENTS
+        if LIST.search(path.read_text())
+    ],
+)
+def test_generated_lists_are_those_of_the_present_code(path):
     text = path.read_text()
     assert text == with_current_lists(text), f"run python -m tests.manual {path}"
+
+
+def test_the_sheet_of_plots_has_every_plot_that_its_page_lists():
+    page = (ROOT / "docs" / "figures.md").read_text()
+    cells = " ".join(re.findall(r"^\| (`.+?) \|", page, re.MULTILINE))
+    with Image.open(ROOT / "docs" / "plots.png") as sheet:
+        drawn = sheet.info["Description"].split()
+    assert set(drawn) == set(re.findall(r"`(.+?)`", cells))
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: str(p.relative_to(ROOT)))
@@ -149,6 +185,31 @@ def table_rows(path, column):
         if column in head:
             return [dict(zip(head, row, strict=True)) for row in rows]
     raise AssertionError(f"{path.name} has no table with the column {column}")
+
+
+def test_the_readme_counts_every_loss_of_fast_retrain():
+    tables = ROOT / "benchmarks" / "results.md"
+    rows = [
+        row
+        for column in ("topology, peers", "solver")
+        for row in table_rows(tables, column)
+    ]
+    points, percent = [], []
+    for row in rows:
+        fast, full = float(row["`fast-retrain`"]), float(row["`retrain`"])
+        name = row.get("task") or row["setting"]
+        if name == "regression":  # its score is the root of the squared error
+            percent.append(100 * (fast / full) ** 2 - 100)
+        elif re.match("Parkinson|Friedman|waves|Adult age|Adult hours", name):
+            percent.append(100 * fast / full - 100)
+        else:
+            points.append(full - fast)
+    slower = sum(float(row["simulated time"]) > 100 for row in rows)
+    worse = sum(loss > 0 for loss in points + percent)
+    items = (ROOT / "README.md").read_text().split("\n- ")
+    (item,) = (text for text in items if "results.md#exact-neural-networks" in text)
+    figures = slower, len(rows), worse, f"{max(points):.1f}", f"{max(percent):.0f}"
+    assert re.findall(r"\d+(?:\.\d+)?", item)[:5] == [str(x) for x in figures]
 
 
 def test_constraints_are_pins_without_addresses():

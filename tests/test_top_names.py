@@ -11,6 +11,8 @@ import dfl_unlearn
 
 # Names that say nothing without their module (``forget``, ``train``, ``descend``).
 BELOW = (
+    "dfl_unlearn.accounting.mechanisms.SampledGaussianMechanism",
+    "dfl_unlearn.accounting.rdp.rdp_curve_of",
     "dfl_unlearn.errors.",
     "dfl_unlearn.graph.",
     "dfl_unlearn.language.",
