@@ -1,6 +1,6 @@
 """Comparison of all single-model unlearning methods by forgetting, utility and cost.
 
-    python experiments/compare_methods.py                   # digits
+    python experiments/compare_methods.py                   # digits, 8 minutes, 2 cores
     python experiments/compare_methods.py --preset quick    # seconds
     python experiments/compare_methods.py 'data=["mnist"]'  # needs the files
     python experiments/compare_methods.py 'data=["cifar10"]' 'seeds=[0]'   # long

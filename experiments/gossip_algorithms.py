@@ -8,9 +8,9 @@ regression on a ring, a torus and a random 4-regular graph, with three seeds. So
 algorithms define their own topology. All use the same rounds and local steps and keep
 their defaults, so none is tuned. Peers differ in speed, and none is Byzantine.
 
-The influence of the peer of median size is then tracked. Its *time to reach all* is
-the simulated time by which every peer has held a tenth of a uniform share of it. That
-peer is unlearned by the Newton correction (epsilon 1, delta 1e-5) and by retraining.
+The influence of the peer of median size is then tracked. The *front time* is the
+simulated time by which every peer has held a tenth of a uniform share of it. That peer
+is unlearned by the Newton correction (epsilon 1, delta 1e-5) and by retraining.
 
 Completed cases are cached, so the script can resume. Writes ``table.csv`` and
 ``gossip_algorithms.png`` and ``.pdf`` to ``runs/gossip_algorithms/``.

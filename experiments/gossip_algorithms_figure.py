@@ -14,7 +14,7 @@ PANELS = {
     "accuracy": ("Training:\naccuracy", "% of test set"),
     "megabytes": ("\nbytes", "MB"),
     "seconds": ("\ntime", "simulated s"),
-    "front_seconds": ("Influence:\ntime to reach all", "simulated s"),
+    "front_seconds": ("Influence:\nfront time", "simulated s"),
     "bytes_share": ("Unlearning:\nbytes", "Newton / retraining"),
     "time_share": ("\nsimulated time", "Newton / retraining"),
 }

@@ -31,9 +31,6 @@ from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.method_comparison import compare
 from dfl_unlearn.rng import RngTree
 
-STEPS_PER_ROUND = 32
-"""About one epoch. Whole epochs would end in a small batch, whose step is erratic."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
@@ -42,7 +39,7 @@ class Settings:
     dataset: str = "mnist"
     writers: int = 20
     forgotten: int = 2
-    rounds: int = 40
+    epochs: int = 40
     rewinds: tuple[float, ...] = (0.25, 0.5, 0.75)
     rivals: tuple[str, ...] = (
         "fine-tune",
@@ -65,7 +62,7 @@ class Settings:
 FULL = Settings()
 QUICK = Settings(
     dataset="digits",
-    rounds=4,
+    epochs=4,
     rewinds=(0.5,),
     rivals=("fine-tune",),
     trials=0,
@@ -137,13 +134,13 @@ def prepare(settings: Settings, seed: int, *, validation: bool) -> Prepared:
     forgotten = np.flatnonzero(np.isin(wrote[rows], drawn[: settings.forgotten]))
     request = dfl.ForgetRequest.samples(peer=0, indices=forgotten)
     config = dfl.SimulationConfig(
-        rounds=settings.rounds,
+        rounds=settings.epochs,
         seed=seed,
         evaluate_every=0,
-        local=dfl.LocalSteps(steps=STEPS_PER_ROUND, batch_size=64, learning_rate=0.1),
+        local=dfl.LocalSteps(epochs=1, batch_size=64, learning_rate=0.1),
         record=dfl.RecordPlan(
             parts=frozenset({"initial_state", "checkpoints"}),
-            every=max(1, settings.rounds // 4),
+            every=max(1, settings.epochs // 4),
         ),
     )
     run = dfl.simulate("single", data, "mlp", config)

@@ -104,6 +104,18 @@ def test_the_reference_links_to_every_name(site):
 
 @pytest.mark.slow
 @pytest.mark.ray
+def test_quoted_names_link_to_the_reference_and_that_to_the_source(site):
+    page = read(site / "docs" / "unlearning.html")
+    links = {a.text: a["href"] for a in page.select("article a:has(code)")}
+    assert links["Outcome"].endswith("#dfl_unlearn.Outcome")
+    assert links["dfl.NewtonFisher(epsilon=0.5)"].endswith("#dfl_unlearn.NewtonFisher")
+    assert links["outcome.as_run()"].endswith("#dfl_unlearn.Outcome.as_run")
+    assert "certificate" not in links
+    assert read(site / "reference" / "unlearning.html").select(".viewcode-link")
+
+
+@pytest.mark.slow
+@pytest.mark.ray
 def test_pages_load_nothing_from_elsewhere_and_link_to_what_is_there(site):
     address = re.compile(r'<(a|img|link|script)\b[^>]*? (?:href|src)="([^"#?]+)')
     pages = [site / "index.html", *site.glob("[a-z]*/**/*.html")]

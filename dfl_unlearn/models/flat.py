@@ -154,6 +154,37 @@ class FlatModel:
     Create one with ``from_module`` or from the zoo. Every method uses the dtype and
     device of the parameters it is given; uint8 inputs are scaled to floats in [0, 1].
 
+    Training differs from plain PyTorch as follows:
+
+    - All parameters share one learning rate and weight decay. Unused ones have the
+      gradient 0, so weight decay shrinks them. Sparse embeddings get dense gradients.
+    - ``clip_norm`` bounds the gradient of each sample, not of the batch.
+    - Shuffling and dropout draw from the run's seed, by peer and round. A dataset's
+      random transforms are drawn once, with a warning.
+    - Forgotten samples make their batches smaller, and an empty batch still applies
+      momentum and weight decay. A batch that gives batch normalization one value per
+      channel counts as empty, with a warning.
+    - ``num_batches_tracked`` is averaged and then rounded. A negative running variance,
+      as after compression, is read as 0.
+    - Training calls ``train()``, also on layers that you put in evaluation mode;
+      override it, or use ``batch_norm="freeze"``.
+    - Other buffers that ``forward`` changes are neither averaged nor stored, and the
+      parameters of a loss are constants. Both give a warning.
+    - The loss receives only the logits, without auxiliary outputs. ``squared-error`` is
+      half of ``nn.MSELoss()``.
+    - For outputs ``(B, 1)`` and targets ``(B,)``, torch's losses get equal shapes, and
+      a function that broadcasts them is rejected or gets a warning. Targets ``(n, 1)``
+      reach your loss and metric as a column, unless a trial shows that they expect
+      ``(B,)``.
+    - ``start="fresh"`` initializes layers by ``reset_parameters``, not by your
+      constructor, and peft adapters as configured. It keeps adapters that were cut from
+      the base weights, as in PiSSA, with a warning.
+    - Activations are kept despite activation checkpointing.
+
+    ``tests/models/test_as_in_pytorch.py`` compares a round with plain PyTorch on models
+    of torchvision, timm, transformers and peft. Their updates and buffers agree within
+    1e-4 of their norm.
+
     Attributes:
         size: P, the number of parameters and running statistics.
         segments: Position of each named parameter in the vector, in torch's order.
@@ -205,37 +236,6 @@ class FlatModel:
         >>> model = FlatModel.from_module(nn.Linear(4, 3), "cross-entropy", l2=0.01)
         >>> model.size, model.segments["bias"]
         (15, Segment(offset=12, shape=(3,)))
-
-    **Differences from PyTorch.** Training differs from plain PyTorch as follows:
-
-    - All parameters share one learning rate and weight decay. Unused ones have the
-      gradient 0, so weight decay shrinks them. Sparse embeddings get dense gradients.
-    - ``clip_norm`` bounds the gradient of each sample, not of the batch.
-    - Shuffling and dropout draw from the run's seed, by peer and round. A dataset's
-      random transforms are drawn once, with a warning.
-    - Forgotten samples make their batches smaller, and an empty batch still applies
-      momentum and weight decay. A batch that gives batch normalization one value per
-      channel counts as empty, with a warning.
-    - ``num_batches_tracked`` is averaged and then rounded. A negative running variance,
-      as after compression, is read as 0.
-    - Training calls ``train()``, also on layers that you put in evaluation mode;
-      override it, or use ``batch_norm="freeze"``.
-    - Other buffers that ``forward`` changes are neither averaged nor stored, and the
-      parameters of a loss are constants. Both give a warning.
-    - The loss receives only the logits, without auxiliary outputs. ``squared-error`` is
-      half of ``nn.MSELoss()``, and sums over several labels.
-    - For outputs ``(B, 1)`` and targets ``(B,)``, torch's losses get equal shapes, and
-      a function that broadcasts them is rejected or gets a warning. Targets ``(n, 1)``
-      reach your loss and metric as a column, unless a trial shows that they expect
-      ``(B,)``.
-    - ``start="fresh"`` initializes layers by ``reset_parameters``, not by your
-      constructor, and peft adapters as configured. It keeps adapters that were cut from
-      the base weights, as in PiSSA, with a warning.
-    - Activations are kept despite activation checkpointing.
-
-    ``tests/models/test_as_in_pytorch.py`` compares a round with plain PyTorch on models
-    of torchvision, timm, transformers and peft. Their updates and buffers agree within
-    1e-4 of their norm.
     """
 
     rows_at_a_time = 1024
@@ -345,6 +345,45 @@ class FlatModel:
     ) -> "FlatModel":
         """Create a model that trains as the module and the loss do in PyTorch.
 
+        Pruned and weight-normalized layers keep their masks and parameters, and
+        Opacus's wrapper is removed. Token ids may be up to 2^24. If ``vmap`` cannot
+        batch the module, for example because it branches on values, it runs in a loop,
+        with one warning. ``run.module`` returns all of its outputs.
+
+        The loss is compared with the mean of its per-sample values on synthetic
+        batches. If they may differ, as for any function that reduces the batch itself,
+        training calls it on each batch, with the kernel ``loop``. Of such losses, exact
+        influence accepts ``nn.CrossEntropyLoss`` and ``nn.NLLLoss`` with ``weight`` or
+        ``ignore_index``. Clipping (with a warning), membership attacks and parameter
+        importance use ``reduction="none"``, or a function's value on a batch of one. A
+        loss with its own random generator gets a warning.
+
+        ``run.score`` names the score, and metrics such as ``test-mse``. It is ``mse``
+        for numbers with one output each. Soft labels, whose rows sum to 1, have the
+        ``accuracy`` of their most probable class, unless the loss is one of torch's for
+        numbers. Class labels have an ``accuracy`` if the loss rewards the output that
+        the label selects. That test fails if one tensor joins logits and other numbers,
+        so return them separately. Anything else is scored by its ``loss``, averaged
+        over batches of 1,024 samples, or by ``metric``. A class can be forgotten if the
+        labels are classes, whatever the score; other targets have no classes.
+
+        Steps of unlearning use training mode, including those of ``rr-du``, summed
+        steps, ascent and distillation. Teachers, importance scores, saliency masks,
+        adversarial inputs and Newton steps use evaluation mode, so ``newton-fisher``,
+        ``one-shot-newton``, ``influence-unlearning``, ``fisher-forgetting`` and ``ssd``
+        do not suit a model whose task depends on its noise.
+
+        Running statistics are updated by recovery rounds, the steps of ``rr-du`` and
+        local steps on the training objective. Other steps, such as ascent and
+        distillation, only read them. ``noisy-fine-tune`` and the default ``rr-du``
+        start them afresh. ``newton-fisher``, ``one-shot-newton``, ``fed-recovery``,
+        ``pdudt``, ``r2d`` and ``influence-unlearning`` reject a model that has them.
+
+        Spectral normalization, and batch normalization without running statistics, are
+        rejected. Class weights and ``reduction="sum"`` also make the loss of a batch
+        differ from its per-sample mean. Clipping and membership attacks reject a loss
+        that only compares samples, such as a ranking or Cox loss.
+
         Args:
             module: It is copied; it may draw random numbers only in training mode.
             loss: A name (see ``loss_name``), or a function or module of outputs and
@@ -379,49 +418,6 @@ class FlatModel:
 
         Returns:
             The model.
-
-        **Supported modules.** Pruned and weight-normalized layers keep their masks and
-        parameters, and Opacus's wrapper is removed. Token ids may be up to 2^24. If
-        ``vmap`` cannot batch the module, for example because it branches on values, it
-        runs in a loop, with one warning. ``run.module`` returns all of its outputs.
-        Spectral normalization, and batch normalization without running statistics, are
-        rejected.
-
-        **Losses.** The loss is compared with the mean of its per-sample values on
-        synthetic batches. If they may differ, as for any function that reduces the
-        batch itself, training calls it on each batch, with the kernel ``loop``. Of such
-        losses, exact influence accepts ``nn.CrossEntropyLoss`` and ``nn.NLLLoss`` with
-        ``weight`` or ``ignore_index``. Clipping (with a warning), membership attacks
-        and parameter importance use ``reduction="none"``, or a function's value on a
-        batch of one. A loss with its own random generator gets a warning.
-
-        Class weights and ``reduction="sum"`` also make the loss of a batch differ from
-        its per-sample mean. Clipping and membership attacks reject a loss that only
-        compares samples, such as a ranking or Cox loss.
-
-        **The score.** ``run.score`` names the score, and metrics such as ``test-mse``.
-        It is ``mse`` for numbers with one output each. Soft labels, whose rows sum to
-        1, have the ``accuracy`` of their most probable class, unless the loss is one of
-        torch's for numbers. Class labels have an ``accuracy`` if the loss rewards the
-        output that the label selects. That test fails if one tensor joins logits and
-        other numbers, so return them separately. Anything else is scored by its
-        ``loss``, averaged over batches of 1,024 samples, or by ``metric``. A class can
-        be forgotten if the labels are classes, whatever the score; other targets have
-        no classes.
-
-        **Training mode.** Steps of unlearning use training mode, including those of
-        ``rr-du``, summed steps, ascent and distillation. Teachers, importance scores,
-        saliency masks, adversarial inputs and Newton steps use evaluation mode, so
-        ``newton-fisher``, ``one-shot-newton``, ``influence-unlearning``,
-        ``fisher-forgetting`` and ``ssd`` do not suit a model whose task depends on its
-        noise.
-
-        **Running statistics.** Running statistics are updated by recovery rounds, the
-        steps of ``rr-du`` and local steps on the training objective. Other steps, such
-        as ascent and distillation, only read them. ``noisy-fine-tune`` and the default
-        ``rr-du`` start them afresh. ``newton-fisher``, ``one-shot-newton``,
-        ``fed-recovery``, ``pdudt``, ``r2d`` and ``influence-unlearning`` reject a model
-        that has them.
         """
         if saw is not None:
             validate.one_of(get_args(Saw), saw=saw)

@@ -57,6 +57,8 @@ MODULES = {
     "rng": (),
     "errors": ("errors",),
 }
+# Package -> its modules whose docstring explains a rule; their members are internal.
+EXPLANATIONS = {"engine": ("engine.messages.simulated_time",)}
 # Classes that inherit their exports, such as ``to_latex``.
 TABLES = ("ProtocolComparison", "BenchmarkResult")
 
@@ -93,6 +95,9 @@ def _package_page(package: str) -> str:
         defined = vars(import_module(f"dfl_unlearn.{module}")).values()
         classes = filter(inspect.isclass, defined)
         text += f".. automodule:: dfl_unlearn.{module}\n{_members(*classes)}\n"
+    for module in EXPLANATIONS.get(package, ()):
+        text += _title(f"dfl_unlearn.{module}", "-")
+        text += f".. automodule:: dfl_unlearn.{module}\n\n"
     return text
 
 

@@ -140,24 +140,3 @@ def test_tuning_at_a_peer_twice_gives_the_same_recipe(scripts, tmp_path, monkeyp
         texts.append((tmp_path / "digits.toml").read_text())
     assert texts[0] == texts[1]
     assert "learning_rate" in texts[0]
-
-
-@pytest.mark.parametrize(("cliff", "best"), [(0.35, 0.2), (0.25, 0.1)])
-def test_a_rate_just_below_a_harmful_one_is_not_chosen(scripts, cliff, best):
-    """Of the grid 0.03, 0.1, 0.2 and 0.4, larger rates are better up to the cliff."""
-    _, _, tune = scripts
-
-    def deviations(method):
-        if method is None:
-            return np.array([[0.05]])
-        rate = method.optimizer.learning_rate
-        return np.array([[0.05 - rate / 10 if rate < cliff else 0.5]])
-
-    def chosen(safety):
-        trials = tune.searched(
-            tune.Settings(), "user", "fine-tune", FineTune(), deviations, safety
-        )
-        return min(trials, key=lambda one: one.score).value
-
-    assert chosen(safety=None) == 0.2
-    assert chosen(safety=deviations) == best

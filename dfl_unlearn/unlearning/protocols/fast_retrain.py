@@ -114,29 +114,6 @@ class FastRetrain(SupportAttributes):
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
     A table's statistics forget as they do with ``retrain``.
 
-    Attributes:
-        tolerance: The solver stops when the model is provably within this L2 distance
-            of the minimizer, > 0; None chooses 0.1. The solver also reduces the first
-            gradient's norm to a hundredth of ``tolerance`` times itself, so that small
-            targets or a large ``l2`` do not stop it early.
-        hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
-        solver: For a model that is not strongly convex. ``summed`` takes a few dozen
-            orthogonalized steps on gradients that all peers sum; they destroy
-            pretrained weights. ``token`` is the walk of ``rr-du`` without noise.
-            ``gossip`` is ``retrain``. None chooses as below. A strongly convex model
-            always has the solver ``convex``.
-        sampler: For the token, as in ``RrDu``.
-        subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
-
-    Example:
-        >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData
-        >>> from dfl_unlearn import simulate, unlearn
-        >>> data = PeerData.load("gaussian-classes", peers=4)
-        >>> run = simulate("ring", data, "logistic", rounds=2)
-        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FastRetrain())
-        >>> outcome.certificate.status
-        'exact'
-
     **The default solver** of a network is ``summed``. It is ``token`` for more than
     2,097,152 parameters, for initial weights that look pretrained, for a graph or
     language model, for a convex model without ``l2``, and after training by foreign
@@ -172,8 +149,31 @@ class FastRetrain(SupportAttributes):
     that is much cheaper than training was. A note then gives the ratios, which under
     faults refer to what ``retrain`` would take under the same faults.
 
-    **The token** applies the run's crops and flips and uses training mode, as summed
-    steps do.
+    The token applies the run's crops and flips and uses training mode, as summed steps
+    do.
+
+    Attributes:
+        tolerance: The solver stops when the model is provably within this L2 distance
+            of the minimizer, > 0; None chooses 0.1. The solver also reduces the first
+            gradient's norm to a hundredth of ``tolerance`` times itself, so that small
+            targets or a large ``l2`` do not stop it early.
+        hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
+        solver: For a model that is not strongly convex. ``summed`` takes a few dozen
+            orthogonalized steps on gradients that all peers sum; they destroy
+            pretrained weights. ``token`` is the walk of ``rr-du`` without noise.
+            ``gossip`` is ``retrain``. None chooses as above. A strongly convex model
+            always has the solver ``convex``.
+        sampler: For the token, as in ``RrDu``.
+        subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
+
+    Example:
+        >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FastRetrain())
+        >>> outcome.certificate.status
+        'exact'
     """
 
     tolerance: float | None = None
