@@ -29,9 +29,10 @@ class NetworkClock:
         link_spread: Heterogeneity of latencies and bandwidths, in [0, 5].
 
     Example:
-        >>> from dfl_unlearn import NetworkClock, SimulationConfig
+        >>> from dfl_unlearn import NetworkClock, PeerData, simulate
         >>> clock = NetworkClock(latency_s=0.1, speed_spread=0.5)
-        >>> config = SimulationConfig(clock=clock)
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2, clock=clock)
     """
 
     latency_s: float = 0.03
