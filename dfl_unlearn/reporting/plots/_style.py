@@ -117,7 +117,8 @@ def percent(fraction: float) -> str:
 def percent_axis(axes: Axes, which: str = "y") -> None:
     """Show fractions on an axis as percentages."""
     axis = axes.yaxis if which == "y" else axes.xaxis
-    axis.set_major_formatter(FuncFormatter(lambda value, _: percent(value)))
+    # Ticks are round numbers, and three digits would print 92.25 % as 92.2 %.
+    axis.set_major_formatter(FuncFormatter(lambda value, _: f"{100 * value:,.10g} %"))
 
 
 class _VisibleLogTicks(LogLocator):

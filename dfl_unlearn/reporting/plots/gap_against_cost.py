@@ -10,7 +10,13 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import GREY, TWO_COLUMNS, log_axis, percent
+from dfl_unlearn.reporting.plots._style import (
+    GREY,
+    TWO_COLUMNS,
+    log_axis,
+    percent,
+    percent_axis,
+)
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -124,7 +130,7 @@ def _draw_panel(
         axes.set_yticks([], minor=True)
         axes.set_ylim(0, top)
     if panel.column.unit == "fraction":
-        axes.yaxis.set_major_formatter(lambda value, _: percent(value))
+        percent_axis(axes)
     axes.grid(True)
     return {str(key.get_label()): key for key in keys}
 
