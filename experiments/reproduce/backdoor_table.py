@@ -88,7 +88,7 @@ def headline(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def markdown(table: pd.DataFrame, reported: Reported) -> str:
-    """Return all tables and checks as Markdown, the paper's values in brackets."""
+    """Return all tables as Markdown, the paper's values in brackets."""
 
     def number(mean: float, spread: float, paper: float = math.nan) -> str:
         if math.isnan(mean):
@@ -135,14 +135,7 @@ def markdown(table: pd.DataFrame, reported: Reported) -> str:
     for (arm, method), at in (100 * means).iterrows():
         cells = [f"{at['attack', e]:.1f} / {at['accuracy', e]:.1f}" for e in epsilons]
         lines.append(f"| {arm} | `{method}` | {' | '.join(cells)} |")
-    lines += [
-        "",
-        "### Expected results",
-        "",
-        *(f"- {line}" for line in shape(table)),
-        "",
-    ]
-    return "\n".join(lines)
+    return "\n".join(lines) + "\n"
 
 
 def shape(table: pd.DataFrame) -> Iterator[str]:

@@ -277,8 +277,7 @@ def test_the_summary_has_the_worst_peer_and_the_papers_numbers(script):
     assert shown["gradients, % of retrain"]["fine-tune"] == pytest.approx(50)
     page = table.markdown(backdoor(), table.PAPER["mnist"])
     assert "| `fine-tune` | none | 20.0 ± 0.0 (18) | 99.0 ± 0.0 (99) | 50.0 |" in page
-    check = "- holds          small-cnn  the attack succeeds before unlearning (95.0)"
-    assert check in page
+    assert "holds" not in page  # the script only prints its checks
     assert "| small-cnn | `rr-du, published` | 70.0 / 80.0 | 1.0 / 98.5 |" in page
 
 
