@@ -69,7 +69,14 @@ def test_the_committed_bounds_follow_from_their_counts(tight, table):
 
 def test_the_page_of_results_quotes_the_table(table):
     page = (ROOT / "experiments" / "results.md").read_text()
-    for row in table.itertuples():
+    close = table[table.tightness > 0.9]
+    assert close.control_refuted.all()
+    shares = 100 * close.lower_mu / close.claimed_mu
+    (summary,) = (text for text in page.split("\n\n") if "tightness above 0.9" in text)
+    figures = {str(len(close)), f"{shares.min():.0f}", f"{shares.max():.0f}"}
+    assert figures <= set(summary.split())
+    assert set(summary.split("`")[1::2]) == set(close.protocol)
+    for row in table.drop(close.index).itertuples():
         cells = (
             f"`{row.protocol}`",
             row.variant,
