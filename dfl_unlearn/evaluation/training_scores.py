@@ -13,11 +13,6 @@ from dfl_unlearn.unlearning.apply import unlearn
 TRAINING = "training"
 """The ``protocol`` of these rows; their ``request`` is "", and ``world`` ``after``."""
 EPSILON = "epsilon-spent"
-PRIVACY_NOTE = (
-    "ε is the differential privacy of each sample in one run, at the δ of its privacy "
-    "budget (by default 1e-05). It covers no initial weights, class weights or "
-    "statistics that came from the samples."
-)
 _TRAINED = {"protocol": TRAINING, "request": "", "world": "after", "settings": ""}
 _UNITS = {
     "test-accuracy": "fraction",
@@ -63,6 +58,21 @@ def training_rows(
         for metric, value in values.items()
         if value is not None
     ]
+
+
+def privacy_note(deltas: Iterable[float]) -> str:
+    """Return what the epsilons of some trainings mean, given their known deltas."""
+    values = [f"{delta:g}" for delta in sorted(set(deltas))]
+    where = "the δ of its trainer or privacy budget"
+    if len(values) == 1:
+        where = f"δ = {values[0]}"
+    elif values:
+        where += f" ({' or '.join(values)})"
+    return (
+        f"ε is the differential privacy of each sample in one run, at {where}. It "
+        "covers no initial weights, class weights or statistics that came from the "
+        "samples."
+    )
 
 
 def describe_privacy(epsilon: float | None) -> str:

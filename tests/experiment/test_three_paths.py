@@ -71,6 +71,7 @@ REQUESTS = {
 }
 JUDGED_AGAINST_THE_REFERENCE = {
     "lost-accuracy",
+    "shared-noise",
     "unconverged",
     "uninformative",
     "weak-forgetting",
@@ -146,6 +147,7 @@ def test_all_paths_give_the_same_numbers_guarantees_and_kinds_of_note(
             # the result of retrain, which has its own noise and may be published.
             # That noise depends on the ledger's last bits, and so on the processor.
             assert expected["retrained"][0] != found.pop("retrained")[0]
+            assert "shared-noise" in {*noted} - {*kinds}
             for kind in {*kinds, *noted} - JUDGED_AGAINST_THE_REFERENCE:
                 assert noted.count(kind) == kinds.count(kind)
         else:

@@ -101,6 +101,40 @@ def test_a_study_of_0_7_is_noted_only_with_several_backdoors(
     assert noted == [True] * (len(planters) - 1)
 
 
+def noted_as_0_7(folder, monkeypatch, **study):
+    protocols = ["fine-tune", "fast-retrain"]
+    dfl.benchmark(**STUDY | study, protocols=protocols, folder=folder)
+    assert corrections(folder) == []
+    mark_as_written_by("0.7.0", folder)
+    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
+    return corrections(folder)
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_fast_retrain_of_0_7_is_noted_only_if_peers_go_offline(
+    is_offline, tmp_path, monkeypatch
+):
+    fault = dfl.MessageLoss(p=0.1)
+    if is_offline:
+        fault = dfl.ScheduledChurn(events=((2, 3, "leave"),))
+    study = {"config": None, "model": "logistic", "rounds": 4, "faults": fault}
+    notes = noted_as_0_7(tmp_path, monkeypatch, **study)
+    assert ["retrain is cheaper" in note for note in notes] == [True] * is_offline
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-4])
+def test_fast_retrain_of_0_7_is_noted_only_for_tiny_targets(
+    scale, tmp_path, monkeypatch
+):
+    inputs = np.random.default_rng(0).normal(size=(90, 3)).astype("float32")
+    targets = scale * (inputs[:, 0] + np.sin(3 * inputs[:, 1]))
+    ends = [10, 30, 45, 70]
+    *parts, test = zip(np.split(inputs, ends), np.split(targets, ends), strict=True)
+    study = {"data": dfl.PeerData.from_tensors(parts, test), "model": "linear"}
+    notes = noted_as_0_7(tmp_path, monkeypatch, **study, peers=None)
+    assert ["too early" in note for note in notes] == [True] * (scale < 1)
+
+
 def test_every_version_with_corrections_can_be_noted():
     page = (HERE.parents[1] / "docs" / "corrections.md").read_text("utf-8")
     listed = {x.split()[2] for x in page.splitlines() if x.startswith("## Version ")}

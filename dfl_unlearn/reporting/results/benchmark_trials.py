@@ -8,10 +8,11 @@ from typing import Any
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.request_description import describe_arrival
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
-from dfl_unlearn.evaluation.training_scores import TRAINING
+from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING
 from dfl_unlearn.reporting.results.corrected_results import with_correction_notes
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.missing_results import (
@@ -118,7 +119,8 @@ def _finished_trials(
     folder = RunFolder(blank.case.folder)
     asked = stated_requests(folder.read_json("config.json"))
     if trained := scores.get((blank.case.name, ""), {}).get(TRAINING):
-        yield replace(blank, method=TRAINING, scores=trained)
+        delta = _training_delta(folder) if EPSILON in trained.get("after", ()) else None
+        yield replace(blank, method=TRAINING, scores=trained, training_delta=delta)
 
     def of_request(name: str, **fields: Any) -> StoredTrial:
         group = name if name in asked else name.rpartition(".")[0]
@@ -143,6 +145,13 @@ def _finished_trials(
     for refused in blank.case.refused:
         reason = missing_reason(refused.error, refused.message)
         yield of_request(refused.request, method=refused.protocol, reason=reason)
+
+
+def _training_delta(folder: RunFolder) -> float | None:
+    if not folder.path("manifest.json").is_file():  # tables need only a case's results
+        return None
+    budget = folder.read_json("manifest.json")["training"]["privacy_budget"]
+    return PrivacyBudget(**budget).delta_max
 
 
 def lone_attacks(scores: Worlds) -> set[str]:

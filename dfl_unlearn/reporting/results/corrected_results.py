@@ -42,6 +42,10 @@ _IN_EVALUATION_MODE = (
     "projected-ascent",
     "at-peer",
 )
+_OUTAGES = {"markov-churn", "scheduled-churn", "network-split"}
+# Stopping at a gradient norm of t * l2 adds at most t² * l2 / 2 to the objective. With
+# the tolerance t = 0.001 and l2 <= 1, that matters only for errors below t².
+_TINY_MSE = 1e-6
 
 
 @dataclass(frozen=True)
@@ -105,6 +109,15 @@ class StoredResult:
         has_twin = self.measures(*TWIN_METRICS)
         return is_bounded and has_twin and not self.measures(PARAMETER_DISTANCE)
 
+    @property
+    def has_tiny_convex_error(self) -> bool:
+        """Whether an iterative convex solver left an error near its own tolerance."""
+        model = (self.manifest["model"] or {}).get("use")
+        solver = self.record.get("chosen", {}).get("solver")
+        if model == "ridge-head" or (solver != "convex" and model != "linear"):
+            return False
+        return self.trial.scores.get("after", {}).get("test-mse", 1) < _TINY_MSE
+
     def uses(self, *names: str) -> bool:
         """Return whether the protocol or its method has one of the names."""
         attempt = self.trial.attempt
@@ -155,6 +168,18 @@ CORRECTIONS = (
         "a classifier with a truncated loss was scored by its loss",
         lambda x: NO_CLASS_SCORES in x.manifest and x.has_own_model,
         of_protocol=False,
+    ),
+    Correction(
+        (0, 7),
+        "the note of fast-retrain could miss that retrain is cheaper if peers are "
+        "offline",
+        lambda x: x.uses("fast-retrain") and x.faults & _OUTAGES,
+    ),
+    Correction(
+        (0, 7),
+        "fast-retrain could stop far too early on targets as small as these",
+        lambda x: x.uses("fast-retrain") and x.has_tiny_convex_error,
+        step="tight_tolerance",
     ),
     Correction(
         (0, 6),

@@ -23,6 +23,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
 from dfl_unlearn.unlearning.summary.forgetting_scores import (
     ForgettingScores,
@@ -34,6 +35,12 @@ _ORIGINAL_GRAPH = Note(
     "All models are evaluated on the graph before the request, where the forgotten "
     "nodes, edges and features can still be recognized.",
     "original-graph",
+)
+_SHARED_NOISE = Note(
+    "The retrained models share the noise of private training, which ε assumes to be "
+    "secret. An attack that uses them can therefore score higher than ε allows, and "
+    "the gap of a protocol that draws new noise, such as retrain, includes that noise.",
+    "shared-noise",
 )
 _NEAR_CHANCE = 0.05
 _LEAST_SAMPLES = 10  # for a conclusion from an accuracy
@@ -117,6 +124,8 @@ def _setting_notes(
         caveat = privacy.caveat and f", and {privacy.caveat}"
         text = f"The retained ε holds at δ = {privacy.delta:g}{caveat}."
         yield Note(text, "retained-privacy")
+        if _reference_shares_noise(view, outcome):
+            yield _SHARED_NOISE
     sign = view.convergence_warning
     # Without the accuracy on a forgotten class, keeping it would look like a gain.
     if not sign and (request.kind != "class" or CLASS in scores["reference"]):
@@ -127,6 +136,17 @@ def _setting_notes(
         samples = request.size(run.data)
         text = _uninformative_forget_accuracy_note(run, scores["before"], samples)
         yield Note(text, "uninformative")
+
+
+def _reference_shares_noise(view: ResultsView, outcome: Outcome) -> bool:
+    """Return whether a private run's reference is not the result of ``retrain``."""
+    if outcome.reference is None:
+        return False
+    retrained = outcome.reference.state.params
+    return not any(
+        isinstance(one.protocol, Retrain) and one.state.params.equal(retrained)
+        for one in view.outcomes
+    )
 
 
 def _unconverged_note(run: TrainedRun, sign: str) -> Note:

@@ -13,8 +13,9 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.training.learning_check import NOT_LEARNED
-from dfl_unlearn.evaluation.training_scores import EPSILON, PRIVACY_NOTE
+from dfl_unlearn.evaluation.training_scores import EPSILON, privacy_note
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED
 from dfl_unlearn.reporting.results.comparison_rows import (
     COSTS,
@@ -72,7 +73,7 @@ def select_notes(settings: Mapping[str, Sequence[Row]]) -> tuple[Note, ...]:
     tried = {row.method for row in rows if row.world == "after" and row.runs}
     named = (_with_names(*each, len(tried)) for each in subjects_by_note.items())
     ranks = {kind: rank for rank, kind in enumerate(_URGENT)}
-    notes = [*_notes_on_metrics(rows), *named]
+    notes = [*_notes_on_metrics(rows), *named, *_notes_on_delta(rows)]
     notes.sort(key=lambda note: ranks.get(note.kind, len(ranks)))
     return tuple(_shortened(notes))
 
@@ -110,7 +111,29 @@ def _notes_on_metrics(rows: Sequence[Row]) -> Iterator[Note]:
     if missing := runs - sum(cell.count for cell in fronts):
         yield Note(no_arrival_note(missing, runs), "no-arrival")
     if any(row.is_training and EPSILON in row.cells for row in rows):
-        yield Note(PRIVACY_NOTE, "training-privacy")
+        deltas = (trial.training_delta for row in rows for trial in row.trials)
+        yield Note(privacy_note(filter(None, deltas)), "training-privacy")
+
+
+def _notes_on_delta(rows: Sequence[Row]) -> Iterator[Note]:
+    """Yield the δ of the certificates, unless the default is the table's only δ."""
+    methods: dict[float, dict[str, None]] = {}
+    is_private = False
+    for row in (row for row in rows if row.world == "after"):
+        for attempt in row.attempts:
+            is_private |= attempt.earlier_epsilon is not None
+            if attempt.certificate and attempt.certificate.delta:
+                methods.setdefault(attempt.certificate.delta, {})[row.method] = None
+    if not methods or ({*methods} == {PrivacyBudget.delta_max} and not is_private):
+        return
+    parts = []
+    for delta, own in sorted(methods.items()):
+        names = [*own][:_MOST_TITLES]
+        if len(own) > len(names):
+            names.append(f"{len(own) - len(names)} more")
+        whose = f" for {join_names(names)}" if len(methods) > 1 else ""
+        parts.append(f"δ = {delta:g}{whose}")
+    yield Note(f"The certified ε holds at {'; '.join(parts)}.", "certificate-delta")
 
 
 def _notes_of_setting(rows: Sequence[Row]) -> Iterator[tuple[str, Note]]:

@@ -32,6 +32,7 @@ class Trial:
         setting_notes: What holds for all protocols of its run and request.
         reason: Why there is no result, or "".
         influence_mode: The mode of its metrics of influence, or "".
+        training_delta: The δ of a private training without a request, if known.
         outcome: The outcome, if it is in memory.
         verdict: The graph verifier's label for that outcome, or "".
     """
@@ -46,6 +47,7 @@ class Trial:
     setting_notes: tuple[Note, ...] = ()
     reason: str = ""
     influence_mode: str = ""
+    training_delta: float | None = None
     outcome: Outcome | None = None
     verdict: str = ""
 

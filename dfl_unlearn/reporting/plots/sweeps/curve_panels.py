@@ -50,7 +50,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_layers import (
     arrange_in_panels,
     repeats_retraining,
     split_if_crowded,
-    with_retraining_once,
+    with_shared_curves_once,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
@@ -69,6 +69,7 @@ _OVERLAID = (
     ("star", (0, (2, 3))),
 )
 _REFERENCE_DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))
+_LEVEL_DASHES = (0, (1, 2))
 _LEVEL_STEP = 0.035  # between the markers of horizontal lines, in widths of a panel
 
 
@@ -159,7 +160,7 @@ class _Painter:
 
     def draw_panel(self, axes: Axes, layers: dict[str, CurveLayer]) -> None:
         """Draw the curves, then the horizontal lines, then the reference models."""
-        drawn = with_retraining_once(layers)
+        drawn = with_shared_curves_once(layers)
         curves = [pair for pair in drawn if not self._is_level(pair[1])]
         levels = [pair for pair in drawn if self._is_level(pair[1])]
         for k, (value, curve) in enumerate(curves):
@@ -213,7 +214,7 @@ class _Painter:
 
     def _draw_level(self, axes: Axes, curve: SweepCurve, value: str, at: float) -> None:
         """Draw horizontal lines, with their markers ``at`` a fraction of the width."""
-        style, look = self._look(curve, value, (0, (1, 2)))
+        style, look = self._look(curve, value, _LEVEL_DASHES)
         look |= method_marker(style, curve.claims[0]) | {"lw": 0.9}
         across = axes.get_yaxis_transform()
         for result in dict.fromkeys(curve.values):
@@ -246,18 +247,22 @@ class _Painter:
         style = self.sweep.styles[curve.method]
         if curve.world != "after":
             style = MethodStyle(GREY, "circle")
+        is_protocol = any(claim.status for claim in curve.claims)
         if value:
             index = self.overlaid.index(value)
             symbol, own_dashes = _OVERLAID[index]
-            dashes = dashes and own_dashes
-            if any(claim.status for claim in curve.claims):
+            own_dashes = dashes and own_dashes
+            # Where colours show the values, only its dots tell a level from a curve.
+            if is_protocol or curve.x:
+                dashes = own_dashes
+            if is_protocol:
                 style, colour = MethodStyle(style.colour, symbol), GREY
             else:
                 style, colour = MethodStyle(CURVES[index], symbol), CURVES[index]
             mark = method_marker(replace(style, colour=colour), NO_REQUEST)
             label = escape_without_truncating(value)
             self.value_keys[value] = Line2D(
-                [], [], lw=1.2, ls=dashes, label=label, **mark
+                [], [], lw=1.2, ls=own_dashes, label=label, **mark
             )
         look = {"color": style.colour, "lw": 1.2, "ls": dashes}
         for claim in dict.fromkeys(curve.claims):
@@ -266,8 +271,12 @@ class _Painter:
                 self._add_key(
                     label, Line2D([], [], **look | method_marker(style, claim))
                 )
-            elif label != curve.name or claim.status:
+            elif is_protocol:
                 self._add_key(label, Patch(**method_bar(style.colour, claim)))
+            elif not curve.x:
+                self._add_key(label, Line2D([], [], color=GREY, lw=1.2, ls=dashes))
+            elif label != curve.name:
+                self._add_key(label, Patch(**method_bar(GREY, claim)))
         return style, look
 
     def _add_key(self, label: str, key: Artist) -> None:

@@ -6,10 +6,12 @@ from typing import Any, Literal
 
 import numpy as np
 
+from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     MOST_PANELS,
+    Group,
     SummaryLine,
     SweepCurve,
     SweepLines,
@@ -119,19 +121,25 @@ def is_retraining(curve: SweepCurve) -> bool:
     return curve.world == "after" and method_of(curve.protocol) == "retrain"
 
 
-def with_retraining_once(
+def with_shared_curves_once(
     layers: Mapping[str, CurveLayer],
 ) -> list[tuple[str, SweepCurve]]:
     """Return a panel's curves with their overlaid values; "" if all values share one.
 
-    Retraining is shared if the overlaid axis, e.g. a protocol's ε, does not affect it.
+    A result is shared if it lacks the overlaid setting, as training without privacy
+    lacks a clipping bound. Retraining is also shared if the overlaid axis, e.g. a
+    protocol's ε, does not affect it.
     """
     pairs = [(value, c) for value, layer in layers.items() for c in layer.curves]
+    copies = grouped((_cases_of(curve), curve) for _, curve in pairs)
+    shared = {key: own[0] for key, own in copies.items() if len(own) == len(layers) > 1}
     retrained = [curve for _, curve in pairs if is_retraining(curve)]
     distinct = {(curve.name, curve.x, *curve.values) for curve in retrained}
-    if len(retrained) < 2 or len(distinct) > 1:
-        return pairs
-    return [*(pair for pair in pairs if not is_retraining(pair[1])), ("", retrained[0])]
+    if len(retrained) > 1 and len(distinct) == 1:
+        pairs = [pair for pair in pairs if not is_retraining(pair[1])]
+        shared[_cases_of(retrained[0])] = retrained[0]
+    own = [pair for pair in pairs if _cases_of(pair[1]) not in shared]
+    return own + [("", curve) for curve in shared.values()]
 
 
 def repeats_retraining(reference: Series, curves: Iterable[SweepCurve]) -> bool:
@@ -141,6 +149,10 @@ def repeats_retraining(reference: Series, curves: Iterable[SweepCurve]) -> bool:
         if all(np.isclose(y, means).any() for y in reference.y):
             return True
     return False
+
+
+def _cases_of(curve: SweepCurve) -> tuple[Group, ...]:
+    return tuple(line.group for line in curve.lines)
 
 
 def _is_rival(curve: SweepCurve) -> bool:

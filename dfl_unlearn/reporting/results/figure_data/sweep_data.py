@@ -178,7 +178,8 @@ class SweepCurve:
     @property
     def privacy_remark(self) -> str:
         """A suffix for legends if the protocol ended the privacy of training."""
-        if not self.x and not self.lines[0].claim.status:
+        claim = self.lines[0].claim
+        if not self.x and not claim.status and claim.training_epsilon is None:
             return ", not private"
         ended = any(line.claim.retained_epsilon == math.inf for line in self.lines)
         return ", retained ε = inf" * ended

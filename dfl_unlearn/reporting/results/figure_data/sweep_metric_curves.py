@@ -11,7 +11,9 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
@@ -264,8 +266,28 @@ def shown_lines(
             "when training ended; train for more rounds"
         )
     raise MissingInputError(
-        f"{metric}: must be measured in a complete case, got no value; list it under "
-        "evaluation.metrics and run the sweep"
+        f"{metric}: must be measured in a complete case, got no value; "
+        f"{_remedy_for_missing(sweep, metric)}"
+    )
+
+
+def _remedy_for_missing(sweep: SweepLines, metric: str) -> str:
+    """Return how to measure a metric, or else what can be plotted in its place."""
+    if not sweep.lines:
+        return "run the sweep"
+    if metric in registry:
+        return (
+            "list it in the metrics of benchmark, or under evaluation.metrics, and run "
+            "the sweep in a new folder"
+        )
+    measured = {line.metric for line in sweep.lines if line.worlds}
+    measured |= {cost.metric for cost in COSTS if sweep.recorded_costs(cost.metric)}
+    titled = [name for name in COLUMNS if COLUMNS[name].title == metric]
+    if titled and titled[0] in measured:
+        return f"that column is the metric {titled[0]!r}"
+    return (
+        f"choose one of {', '.join(sorted(measured))}, or plot another column of "
+        "to_frame(), such as an ε, with pandas"
     )
 
 

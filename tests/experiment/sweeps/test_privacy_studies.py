@@ -1,0 +1,132 @@
+"""Studies of privacy say which δ, which noise and which line they mean."""
+
+import pytest
+from matplotlib.colors import to_hex
+
+import dfl_unlearn as dfl
+from dfl_unlearn.errors import MissingInputError
+
+pytestmark = pytest.mark.long
+
+DATA = {"use": "gaussian-classes", "partition": "dirichlet"}
+STUDY = {"data": DATA, "peers": 4, "rounds": 3, "progress": False}
+REQUEST = dfl.ForgetRequest.samples(1, [0, 2])
+
+
+def note_of(result, kind):
+    return " ".join(note for note in result.notes if note.kind == kind)
+
+
+def legend_of(figure):
+    (legend,) = figure.legends
+    labels = (" ".join(text.get_text().split()) for text in legend.get_texts())
+    return dict(zip(labels, legend.legend_handles, strict=True))
+
+
+def lines_at(figure, mean):
+    return [line for line in figure.axes[0].lines if [*line.get_ydata()] == [mean] * 2]
+
+
+@pytest.fixture(scope="module")
+def clipping():
+    trainers = [
+        dfl.DpGossip(noise_multiplier=noise, clip_norm=clip)
+        for noise in (1, 3)
+        for clip in (0.3, 2)
+    ]
+    return dfl.benchmark(["ring", "star"], trainer=[None, *trainers], **STUDY)
+
+
+def without_privacy(result):
+    rows = result.to_frame().query("guarantee == 'not private'")
+    return dict(zip(rows["topology"], rows["test-accuracy"], strict=True))
+
+
+PLOTS = [
+    ({"name": "lines", "axis": "noise_multiplier"}, "training, no noise multiplier"),
+    ({"name": "privacy-utility"}, "training, not private"),
+]
+
+
+@pytest.mark.parametrize(("plot", "label"), PLOTS)
+def test_a_result_without_the_overlaid_setting_is_drawn_once(clipping, plot, label):
+    figure = clipping.plot(**plot, overlay="clip_norm", where={"topology": "ring"})
+    keys = legend_of(figure)
+    (level,) = lines_at(figure, without_privacy(clipping)["ring"])
+    colours = [to_hex(keys[f"clip norm = {clip}"].get_color()) for clip in (0.3, 2)]
+    assert to_hex(level.get_color()) == to_hex(keys[label].get_color())
+    assert to_hex(level.get_color()) not in colours
+
+
+@pytest.mark.parametrize(("plot", "label"), PLOTS)
+def test_the_level_of_each_overlaid_value_is_dotted_and_named(clipping, plot, label):
+    figure = clipping.plot(**plot, overlay="topology")
+    keys = legend_of(figure)
+    assert keys["ring"].get_linestyle() == "-"
+    for topology, mean in without_privacy(clipping).items():
+        (level,) = lines_at(figure, mean)
+        assert level.get_color() == keys[topology].get_color()
+        assert level.get_color() != keys[label].get_color()
+        assert level.get_linestyle() == keys[label].get_linestyle() != "-"
+
+
+def test_training_with_a_fixed_noise_is_not_called_not_private():
+    trainers = [dfl.DpGossip(epsilon=epsilon, rate=1.0) for epsilon in (1, 4)]
+    trainers.append(dfl.DpGossip(noise_multiplier=3, rate=1.0))
+    result = dfl.benchmark(trainer=trainers, **STUDY)
+    keys = legend_of(result.plot(name="lines", axis="epsilon"))
+    assert "training, no epsilon" in keys
+
+
+@pytest.mark.parametrize(
+    ("metric", "remedy"),
+    [
+        ("bytes", "that column is the metric 'cost-payload-bytes'"),
+        ("retained-epsilon", "choose one of cost-payload-bytes, .*test-accuracy, or"),
+        ("test-macro-f1", "list it in the metrics of benchmark"),
+    ],
+)
+def test_a_missing_metric_gets_a_remedy_that_works(clipping, metric, remedy):
+    with pytest.raises(MissingInputError, match=remedy):
+        clipping.plot(name="lines", axis="clip_norm", metric=metric)
+
+
+@pytest.mark.parametrize(
+    ("deltas", "stated"),
+    [((0.01, 0.01), "at δ = 0.01."), ((0.01, 1e-8), "(1e-08 or 0.01).")],
+)
+def test_a_table_of_private_training_states_its_delta(deltas, stated):
+    trainers = [
+        dfl.DpGossip(noise_multiplier=1 + k, delta=x) for k, x in enumerate(deltas)
+    ]
+    note = note_of(dfl.benchmark(trainer=trainers, **STUDY), "training-privacy")
+    assert stated in note
+    assert "1e-05" not in note
+
+
+def test_a_table_states_the_delta_of_certificates_unless_it_is_the_default():
+    run = dfl.simulate("ring", dfl.PeerData.load(DATA["use"], 4), "logistic", rounds=3)
+
+    def note(*protocols):
+        result = dfl.compare(run, REQUEST, protocols, reference=False)
+        return note_of(result, "certificate-delta")
+
+    loose = dfl.NewtonFisher(delta=0.001)
+    assert note("newton-fisher", "retrain") == ""
+    assert note(loose, "retrain") == "The certified ε holds at δ = 0.001."
+    assert note(loose, "one-shot-newton").endswith(
+        "δ = 1e-05 for one-shot-newton; δ = 0.001 for newton-fisher."
+    )
+
+
+def test_a_private_table_says_if_its_reference_shares_the_noise():
+    trainer = dfl.DpGossip(noise_multiplier=2, delta=0.01)
+    both = ["dp-gossip", "retrain"]
+    study = dfl.benchmark(trainer=trainer, request=REQUEST, protocols=both, **STUDY)
+    assert note_of(study, "shared-noise")
+    assert "δ = 0.01" in note_of(study, "retained-privacy")
+    assert "δ = 1e-05" in note_of(study, "certificate-delta")
+    data = dfl.PeerData.load(DATA["use"], 4)
+    run = dfl.simulate("ring", data, "logistic", trainer=trainer, rounds=3)
+    assert note_of(dfl.compare(run, REQUEST, ["dp-gossip"]), "shared-noise")
+    assert not note_of(dfl.compare(run, REQUEST, both), "shared-noise")
