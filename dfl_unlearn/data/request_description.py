@@ -45,10 +45,18 @@ def describe_with_size(
     """Return ``describe_request``, with the number of samples of a peer or a class."""
     what = describe_request(request.undated, labels, data, indices=indices)
     if request.kind in ("peer", "class") and not request.is_nothing:
-        size = counted(request.size(data), "sample")
-        has_parenthesis = indices and what.endswith(")")
-        what = f"{what[:-1]}, {size})" if has_parenthesis else f"{what} ({size})"
+        size = describe_size(request, labels, data)
+        joins_name = indices and len(request.peers) == 1 and what.endswith(")")
+        what = f"{what[:-1]}, {size})" if joins_name else f"{what} ({size})"
     return what + describe_arrival(request.round)
+
+
+def describe_size(request: ForgetRequest, labels: Sequence[str], data: PeerData) -> str:
+    """Count the samples, so that they do not seem to be the last named owner's."""
+    size = counted(request.size(data), "sample")
+    if len(request.peers) > 1 and peer_names.has_names(labels):
+        return f"{size} in all"
+    return size
 
 
 def describe_arrival(round: int | None) -> str:

@@ -48,6 +48,7 @@ def zero_trace(run: TrainedRun, source: int, every: int = 1) -> InfluenceTrace:
         norms=np.zeros((len(rounds), run.topology.n)),
         hops=run.topology.hops(source),
         vacuous=np.zeros(run.topology.n, dtype=np.bool_),
+        topology=run.topology,
     )
 
 

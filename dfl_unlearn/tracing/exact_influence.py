@@ -91,6 +91,7 @@ from dfl_unlearn.tracing.influence_trace import (
     InfluenceMode,
     InfluenceTrace,
     best_trace,
+    hops_from_nearest,
     influence_trace,
     mixing_power,
 )
@@ -132,7 +133,8 @@ def track_influence(
         what: A forget request, or a peer for all of its data.
         mode: ``exact`` differentiates a replay of training; ``leave_out`` also trains
             without the data, and supports every trainer. For the other modes see
-            ``influence_trace`` (``norm_bound`` applies to entire peers only).
+            ``influence_trace`` (``norm_bound`` applies to entire peers only, and
+            ``mixing_power`` is the mean over a request's owners).
         every: Rounds between trace entries for ``exact`` and ``leave_out``; the last
             round is always included.
         vectors: Whether these two modes store the vectors as well as their norms.
@@ -167,7 +169,8 @@ def track_influence(
     if run.carried_out and run.record is None:
         if vectors or not exactly_removed_peers(run).issuperset(chosen.owners):
             raise untraceable(run, chosen.source)
-        return zero_trace(run, chosen.source, every).until(rounds)
+        trace = zero_trace(run, chosen.source, every)
+        return _of_all_owners(trace, run, chosen).until(rounds)
     if mode == "norm_bound" or mode == "mixing_power":
         return _trace_from_record(run, what, chosen, mode).until(rounds)
     if mode == "exact":
@@ -213,10 +216,21 @@ def _trace_from_record(
             "peer only: pass the peer, or pass gradient_norms to influence_trace"
         )
     if mode == "mixing_power":
-        return next(mixing_power_traces(run, [chosen.source], rounds))
+        # Averaging is linear, and the estimate gives every owner the same weight.
+        traces = list(mixing_power_traces(run, chosen.owners, rounds))
+        norms = np.mean([trace.norms for trace in traces], axis=0)
+        return _of_all_owners(replace(traces[0], norms=norms), run, chosen)
     mixing = mixing_of(run, mode)  # rejects joins
     assert run.record is not None
     return influence_trace(run.record, run.topology, chosen.source, mode, mixing=mixing)
+
+
+def _of_all_owners(
+    trace: InfluenceTrace, run: TrainedRun, chosen: TracedSamples
+) -> InfluenceTrace:
+    """Give a peer's trace the hop distances and the name of the traced samples."""
+    hops = hops_from_nearest(run.topology, chosen.owners)
+    return replace(trace, hops=hops, forget_set=chosen.forget_set)
 
 
 def mixing_power_traces(

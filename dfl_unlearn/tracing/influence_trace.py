@@ -67,20 +67,22 @@ class InfluenceTrace:
     """One peer's influence on every peer, round by round.
 
     Attributes:
-        source: The peer whose data spread.
+        source: The peer whose data spread; of several owners, the first.
         mode: ``exact`` (norms of the derivative :math:`S_i`, in the parameters' units),
             ``norm_bound`` (an upper bound on them), ``mixing_power`` (visit frequencies
             of a random walk; needs no training data) or ``leave_out`` (distances to the
             models trained without the data).
         rounds: Rounds completed, shape ``(T',)``.
         norms: Influence on each peer, shape ``(T', N)``, float64, >= 0.
-        hops: Hop distance of each peer from the source, shape ``(N,)``.
+        hops: Hop distance of each peer from the source, or from the nearest of several
+            owners, shape ``(N,)``; -1 for a peer that has left.
         vacuous: Whether a peer's bound is too loose to be informative, shape ``(N,)``;
             never for ``exact``.
         vectors: The derivatives themselves, shape ``(T', N, P)`` float64, or None.
         labels: The peers' display names; if empty, their indices are used.
         topology: The graph, which figures of the trace need; or None.
         partial: Whether it ends before the last round of training.
+        forget_set: The traced samples in words; empty if they are all of the source's.
     """
 
     source: int
@@ -93,14 +95,20 @@ class InfluenceTrace:
     labels: tuple[str, ...] = ()
     topology: Topology | None = None
     partial: bool = False
+    forget_set: str = ""
 
     def __repr__(self) -> str:
         """Return the source, mode and size of the trace."""
         rounds, peers = self.norms.shape
-        return (
-            f"InfluenceTrace(of peer {self.source}, {self.mode}, {rounds} rounds, "
-            f"{peers} peers)"
-        )
+        what = self.forget_set or f"peer {self.source}"
+        return f"InfluenceTrace(of {what}, {self.mode}, {rounds} rounds, {peers} peers)"
+
+    @property
+    def _members(self) -> NDArray[np.bool_]:
+        """A mask of the peers that have not left, as the source itself may have."""
+        if self.topology is None:
+            return self.hops >= 0
+        return np.isin(np.arange(self.topology.n), self.topology.members)
 
     def until(self, rounds: Horizon) -> "InfluenceTrace":
         """Return the trace up to a round, or up to ``reach().half``."""
@@ -144,7 +152,7 @@ class InfluenceTrace:
         The result is float64, shape ``(N,)``, and inf where the share never does.
         """
         validate.number(x=x, above=0)
-        reached = self.shares() >= x / np.count_nonzero(self.hops >= 0)
+        reached = self.shares() >= x / np.count_nonzero(self._members)
         first = self.rounds[reached.argmax(axis=0)].astype(np.float64)
         return np.where(reached.any(axis=0), first, np.inf)
 
@@ -153,7 +161,7 @@ class InfluenceTrace:
 
         They are ``everybody``, ``tenth`` and ``half``, and print as a sentence.
         """
-        members = self.hops >= 0  # departed peers are unreachable
+        members = self._members
         touched = self.norms[:, members] > 0
         reached = touched.any(axis=0)
         everybody = tenth = half = None
@@ -162,8 +170,9 @@ class InfluenceTrace:
             lasts = (self.front(part)[members].max() for part in (0.1, ARRIVED))
             tenth, half = (int(t) if np.isfinite(t) else None for t in lasts)
         source = self.source
+        peer = format_peer(self.labels, source) if self.labels else f"peer {source}"
         return Reach(
-            who=format_peer(self.labels, source) if self.labels else f"peer {source}",
+            who=self.forget_set or peer,
             everybody=everybody,
             tenth=tenth,
             half=half,
@@ -186,9 +195,15 @@ class InfluenceTrace:
 
     def distance_to_uniform(self) -> NDArray[np.float64]:
         """Return the total variation distance of the shares to 1/N, ``(T',)``."""
-        n = self.norms.shape[1]
-        distance: NDArray[np.float64] = 0.5 * np.abs(self.shares() - 1 / n).sum(axis=1)
+        uniform = np.where(self._members, 1 / self._members.sum(), 0.0)
+        distance: NDArray[np.float64] = np.abs(self.shares() - uniform).sum(axis=1) / 2
         return distance
+
+
+def hops_from_nearest(topology: Topology, owners: Sequence[int]) -> NDArray[np.int64]:
+    """Return each peer's hop distance from the nearest owner; -1 if it has left."""
+    hops = np.ma.masked_less([topology.hops(owner) for owner in owners], 0)
+    return np.asarray(hops.min(axis=0).filled(-1), dtype=np.int64)
 
 
 def influence_trace(

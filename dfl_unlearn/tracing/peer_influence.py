@@ -9,8 +9,9 @@ from dataclasses import replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import UnknownPeerError
+from dfl_unlearn.errors import InvalidTypeError, UnknownPeerError
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
 from dfl_unlearn.tracing.asked_influence import asked_influence
 from dfl_unlearn.tracing.exact_influence import check_horizon
@@ -18,6 +19,11 @@ from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, Influenc
 from dfl_unlearn.tracing.recent_traces import remembered_influence
 
 _LOG = logging.getLogger(__name__)
+
+COURSE_REMEDY = (
+    'plot(result, "influence-course"), given the result of unlearn or compare'
+)
+"""The call that draws the influence of any forget set by round."""
 
 
 def influence(
@@ -83,6 +89,7 @@ def influence(
     """
     validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
     check_horizon(rounds)
+    refuse_request_as_peer(peer)
     source = run.topology.peer_index(peer)
     has_left = source in run.topology.left
     if has_left and source not in exactly_removed_peers(run):
@@ -102,3 +109,13 @@ def influence(
             REMEDY,
         )
     return replace(trace, labels=run.topology.labels, topology=run.topology)
+
+
+def refuse_request_as_peer(peer: object) -> None:
+    """Say how to follow a forget set, if one is given in place of a peer."""
+    if isinstance(peer, ForgetRequest):
+        raise InvalidTypeError(
+            f"peer: must be a peer's number or name, got {validate.safe_repr(peer)}; "
+            "for the influence of a forget set, call track_influence(run, request) of "
+            f"dfl_unlearn.tracing.exact_influence, or {COURSE_REMEDY}"
+        )

@@ -39,7 +39,7 @@ class Reach:
     influence at the source, so distant peers gain their shares once the rate falls.
 
     Attributes:
-        who: The source, e.g. ``"peer 7"``.
+        who: The source, e.g. ``"peer 7"``, or the forget set that was traced.
         everybody: Round by which every peer had had nonzero influence.
         tenth: Round by which every peer had held 10 % of a uniform share.
         half: Round by which every peer had held 50 % of a uniform share.

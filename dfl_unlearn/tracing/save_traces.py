@@ -28,6 +28,11 @@ def save_influence(run: TrainedRun, trace: InfluenceTrace) -> Path:
             "run: must have a folder to store influence in, got a run in memory; "
             "call run.save(path) first"
         )
+    if trace.forget_set:
+        raise InvalidArgumentError(
+            "trace: must be that of all data of one peer to be stored, got that of "
+            f"{trace.forget_set}; trace the peer instead of the request"
+        )
     if trace.partial:
         raise InvalidArgumentError(
             "trace: must cover all rounds to be stored, got one that ends after round "

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.backend import make_local_backend
 from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
@@ -36,6 +37,7 @@ from dfl_unlearn.tracing.influence_trace import (
     Horizon,
     InfluenceMode,
     InfluenceTrace,
+    hops_from_nearest,
 )
 
 CHUNK_PEERS = 16  # as in local training
@@ -191,7 +193,7 @@ class Replay:
         ``(N, P)``; float64 if it is to be kept.
         """
         topology = self.run.topology
-        hops = np.min([topology.hops(owner) for owner in chosen.owners], axis=0)
+        hops = hops_from_nearest(topology, chosen.owners)
         waiting, members = hops >= 0, np.count_nonzero(hops >= 0)
         last = self.rounds
         if rounds is not None and rounds != "arrival":
@@ -223,6 +225,7 @@ class Replay:
             vacuous=np.zeros(topology.n, dtype=bool),
             vectors=np.array(rows) if vectors else None,
             partial=kept[-1] < self.rounds,
+            forget_set=chosen.forget_set,
         )
 
     def check_final_state(self, state: PeerState) -> None:
@@ -328,6 +331,7 @@ class TracedSamples:
 
     def __init__(self, run: TrainedRun, what: ForgetRequest | int) -> None:
         """Resolve a request, or select all samples of a peer."""
+        self.forget_set = ""  # as in InfluenceTrace
         if isinstance(what, ForgetRequest):
             request = run.resolved(what.require_samples())
             self.source = request.requester
@@ -336,6 +340,9 @@ class TracedSamples:
             self.moves_divisor = (
                 request.kind != "peer" and request.normalization == "local_mean"
             )
+            if request.kind != "peer":
+                labels = run.topology.labels
+                self.forget_set = describe_request(request.undated, labels, run.data)
         else:
             run.data.check_peer(what)
             self.source, self.owners = int(what), (int(what),)

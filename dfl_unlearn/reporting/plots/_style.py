@@ -38,6 +38,7 @@ INK, GREY, PALE = "#22272e", "#6b7280", "#e4e7ec"
 CURVES = (BLUE, ORANGE, GREEN, RED, PINK, SKY)
 SHAPES = ("o", "s", "^", "D", "v", "<", ">", "p", "h")  # all have a visible hollow form
 
+NO_VALUE = "#c4c9d1"  # of a peer, such as one that has left
 INFLUENCE = LinearSegmentedColormap.from_list(
     "influence", ["#fbf3df", "#fbd691", "#f4a259", "#d8594b", "#8f2d56", "#3a1742"]
 ).with_extremes(bad="white", under="white")

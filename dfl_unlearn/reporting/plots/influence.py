@@ -52,6 +52,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, seri
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     arrival_rounds,
+    arrival_rows,
     influence_by_peer_and_round,
     influence_fraction_rows,
     influence_scale_floor,
@@ -59,6 +60,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     mean_influence_by_hop,
     panel_means_by_hop,
     remaining_metric_of,
+    whole_peer_note,
 )
 from dfl_unlearn.reporting.results.figure_data.unlearning import unlearning_panels
 from dfl_unlearn.reporting.results.figure_data.user_selection import chosen_peer
@@ -135,10 +137,13 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     axes.set_xlabel(escape_label(f"hops from {origin}"))
     axes.set_ylabel(metric.replace("-", " "))
     add_title(figure, "What remains, by hop distance")
+    averaged = "all peers"
+    if any(len(panel.measured) < view.topology.n for panel in panels):
+        averaged = "the peers that stay in the network"
     add_caption(
         figure,
         f"The {metric.replace('-', ' ')} after each protocol, as a mean over the peers "
-        f"at each distance from {origin}. The legend gives the mean over all peers.",
+        f"at each distance from {origin}. The legend gives the mean over {averaged}.",
     )
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "hops", metric))
@@ -167,7 +172,9 @@ def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
     title = trace_title(trace, "influence of peer {} by hop distance", labels)
     add_title(figure, title)
     add_caption(
-        figure, f"{title}. {SHARE}", "A curve is a mean over the peers at one distance."
+        figure,
+        f"{title}. {SHARE} A curve is a mean over the peers at one distance.",
+        whole_peer_note(view),
     )
     label_line_ends(axes)
     keep_rows(figure, lambda: series_rows(curves, "round", "share"))
@@ -210,6 +217,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     add_title(figure, title)
     add_caption(figure, f"{title}. {SHARE} White means that none has arrived.")
+    add_caption(figure, whole_peer_note(view))
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
     bar.set_label(
         "fraction of the influence\nwhite: not reached", size=small_font_size()
@@ -236,9 +244,16 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     resize(figure, width, scale_length_to_font(2.1 if narrow else 2.8))
     axes = figure.subplots()
     shown, far = arrival_rounds(view), int(trace.hops.max())
-    for (_, front), (colour, marker) in zip(shown.fronts, _FRONTS, strict=True):
+    members = view.topology.members
+    last = trace.rounds[-1]
+    late = ""
+    for (peers, front), (colour, marker) in zip(shown.fronts, _FRONTS, strict=True):
+        label = front.name
+        if len(peers) < len(members):
+            label += f" ({len(peers)} of {len(members)} peers)"
+            late = f"Peers that stay below it up to round {last} have no point."
         dots = axes.scatter(front.x, front.y, 26, colour, marker=marker, zorder=3)
-        dots.set(edgecolor="white", linewidth=0.5, alpha=0.9, label=front.name)
+        dots.set(edgecolor="white", linewidth=0.5, alpha=0.9, label=label)
     if cone := shown.cone:
         axes.plot(cone.x, cone.y, color=INK, lw=1.2, ls=(0, (4, 3)), label=cone.name)
     axes.set_ylim(shown.log_range)
@@ -254,22 +269,11 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
         figure,
         f"{title}. A point is the first round in which a peer holds that part of the "
         "share that it would have if all shares were equal.",
+        late,
+        whole_peer_note(view),
     )
     legend_below(figure, axes.get_legend_handles_labels()[0])
-    keep_rows(
-        figure,
-        lambda: (
-            {
-                "series": front.name,
-                "peer": peer,
-                "name": labels[peer],
-                "hops": trace.hops[peer],
-                "round": int(t),
-            }
-            for peers, front in shown.fronts
-            for peer, t in zip(peers, front.y, strict=True)
-        ),
-    )
+    keep_rows(figure, lambda: arrival_rows(view, shown))
 
 
 def hops_from(labels: Sequence[str], peer: int) -> str:
@@ -285,10 +289,12 @@ def trace_title(
 ) -> str:
     """Return a title that names the source and flags an estimated influence.
 
-    ``words`` has ``{}`` for the source; without ``labels`` only its number is shown.
+    ``words`` has ``peer {}`` for the source, which is a number without ``labels``.
     """
     source = trace.source
     text = words.format(peer_label(labels, source) if labels else source)
+    if trace.forget_set:
+        text = words.replace("peer {}", escape_without_truncating(trace.forget_set))
     none = "" if trace.norms.any() else ": there is none"
     return f"{text[0].upper()}{text[1:]}{none}{MEASURED[trace.mode]}"
 
@@ -297,7 +303,11 @@ def draw_hop_distance_curves(axes: Axes, curves: Sequence[Series], **look: Any) 
     """Draw a curve per hop distance, the nearest one darkest."""
     colours = INFLUENCE(np.linspace(0.98, 0.38, len(curves)))
     for curve, colour in zip(curves, colours, strict=True):
-        axes.plot(curve.x, curve.y, color=colour, label=curve.name, **look)
+        # A line would not show a curve that starts in the last round.
+        dot: Any = {}
+        if np.isfinite(curve.y).sum() == 1:
+            dot = {"marker": "o", "markersize": 5}
+        axes.plot(curve.x, curve.y, color=colour, label=curve.name, **(dot | look))
 
 
 def label_line_ends(axes: Axes) -> None:

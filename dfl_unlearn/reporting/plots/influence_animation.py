@@ -39,6 +39,7 @@ from dfl_unlearn.reporting.plots.resolve_arguments import (
     last_plotted_round,
 )
 from dfl_unlearn.reporting.plots.topology import (
+    HAS_LEFT,
     check_rounds,
     influence_colorbar,
     log_influence_colour_scale,
@@ -362,9 +363,10 @@ def _render_frames(
     top = max(0.96 - add_title(figure, title) / height, 0.4)
     axes = figure.add_axes((0.03, 0.145, 0.94, top - 0.17))
     bar = figure.add_axes((0.17, 0.105, 0.66, 0.018))
-    influence_colorbar(
-        figure, bar, topology, "fraction of the influence; white: not reached"
-    )
+    key = "fraction of the influence; white: not reached"
+    if topology.left:
+        key += f"; {HAS_LEFT}"
+    influence_colorbar(figure, bar, topology, key)
     when, where = (figure.text(x, top, "", color=GREY) for x in (MARGIN / width, 0.22))
     look: Any = {"inches": (0.94 * width, (top - 0.17) * height), "named": True}
     # The same peers are named in every frame, so that names do not jump.

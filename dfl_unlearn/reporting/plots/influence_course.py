@@ -53,13 +53,16 @@ def influence_course(view: ResultsView, figure: Figure) -> None:
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
     resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
     legend_below(figure, draw_course(figure.subplots(), course))
+    averaged = "the peers"
+    if len(course.unasked.members) < view.topology.n:
+        averaged += " that stay in the network"
     add_caption(
         figure,
         f"Distance to a twin that has other samples in place of {course.what}. The "
-        f"request arrives after round {course.arrival}. Lines are means over the "
-        "peers, and bands their range. The legend gives the remaining influence in the "
-        "last round. The dashed line ends the logarithmic scale, and cuts off the "
-        "bands.",
+        f"request arrives after round {course.arrival}. Lines are means over "
+        f"{averaged}, and bands their range. The legend gives the remaining influence "
+        "in the last round. The dashed line ends the logarithmic scale, and cuts off "
+        "the bands.",
         *course.notes,
     )
     keep_rows(figure, course.rows)

@@ -79,7 +79,8 @@ def _panels(
     """Return the axes of the graph and of the bars, and the graph's size in inches."""
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
     rows = min(len(ranking.peers), 2 * _BARS_AT_EACH_END + 1)
-    bars_height = scale_length_to_font(0.16 * rows + 0.6)
+    # The axis and its label take a fixed height, which a few bars cannot make up for.
+    bars_height = scale_length_to_font(max(0.16 * rows + 0.6, 0.13 * rows + 0.85))
     if isinstance(figure, BorrowedAxes):
         graph, bars = figure.subplots(1, 2)
         wide, tall = graph.bbox.size / figure.host.dpi

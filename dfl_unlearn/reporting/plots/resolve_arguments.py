@@ -40,6 +40,7 @@ from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.peer_influence import COURSE_REMEDY, refuse_request_as_peer
 from dfl_unlearn.tracing.peer_ranking import PeerRanking
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
@@ -104,8 +105,14 @@ def as_influence_view(
 ) -> ResultsView | SweepView | AppView | TraceView:
     """Return the view of any source, with the selections that apply to it."""
     view: ResultsView | SweepView | AppView | TraceView
+    refuse_request_as_peer(peer)
     if not isinstance(source, InfluenceTrace):
         view = as_view(source)
+    elif source.forget_set:
+        raise InvalidArgumentError(
+            "source: must be a trace of all data of one peer, got that of "
+            f"{source.forget_set}; draw its norms yourself, or call {COURSE_REMEDY}"
+        )
     elif source.topology is None:
         raise InvalidArgumentError(
             "source: must be a trace with its topology, got one without; use "
@@ -224,6 +231,11 @@ def resolve_drawing_function(
             )
     else:
         name = name or APP_PLOTS[0]
+        if isinstance(view, TraceView) and name in plots and name not in APP_PLOTS:
+            raise InvalidArgumentError(
+                f"name: must be one of {', '.join(APP_PLOTS)} for a trace, got "
+                f"{validate.safe_repr(name)}; plot the run instead, with peer="
+            )
         validate.one_of(APP_PLOTS, name=name)
         entry = plots.get(name)
     if not isinstance(view, SweepView) and plots.is_built_in(name):
@@ -288,7 +300,8 @@ def _check_options(
     try:
         signature.bind(None, None, **options)
     except TypeError as error:
-        known = ", ".join([*list(signature.parameters)[2:], "protocols, ax, size"])
+        selections = _USES.get(name, _OTHERS_USE)
+        known = ", ".join([*list(signature.parameters)[2:], *selections, "ax, size"])
         raise InvalidArgumentError(
             f"{name}: {validate.strip_control_chars(str(error))}; it takes {known}, "
             "font, font_size and title"

@@ -45,6 +45,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_fraction_rows,
     influence_scale_floor,
+    whole_peer_note,
 )
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
@@ -56,6 +57,7 @@ _MOST_COLUMNS = 6  # rounds, with a row per topology
 
 SHARE = "A peer's fraction is the influence on its model, divided by the sum over all."
 """The caption's sentence on the unit of influence."""
+HAS_LEFT = "grey: has left"
 
 
 @plots.register("topology")
@@ -121,7 +123,13 @@ def draw_topologies(
         for name, text in headings.items()
     }
     key = f"fraction of the influence{whose}"
-    key += "\nwhite: not reached" * any((shares[n][k] == 0).any() for n, k in shown)
+    plain = []
+    if any((shares[n][k, views[n].topology.members] == 0).any() for n, k in shown):
+        plain.append("white: not reached")
+    if any(each.left for each in networks):
+        plain.append(HAS_LEFT)
+    if plain:
+        key += "\n" + "; ".join(plain)
     above = scale_length_to_font(0.2) + text_height(notes)
     lift = 72 * (above - scale_length_to_font(0.13))
     heading_lift = 72 * above
@@ -163,6 +171,7 @@ def draw_topologies(
     influence_colorbar(figure, grid.bar, network, grid.key, uniform=alike)
     shown_peer = whose.replace(r"\$", "$") or " of the circled peer"
     add_caption(figure, f"The influence{shown_peer} in selected rounds. {SHARE}")
+    add_caption(figure, *dict.fromkeys(map(whole_peer_note, views.values())))
 
     def frame_rows() -> Rows:
         for name, view in views.items():

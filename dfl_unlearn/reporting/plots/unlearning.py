@@ -10,7 +10,14 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
-from dfl_unlearn.reporting.plots._style import BLUE, GREY, INFLUENCE, SKY, percent
+from dfl_unlearn.reporting.plots._style import (
+    BLUE,
+    GREY,
+    INFLUENCE,
+    NO_VALUE,
+    SKY,
+    percent,
+)
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_coloured_topology,
     node_positions,
@@ -43,7 +50,6 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, TRIGGER
 
-_NO_VALUE = "#c4c9d1"
 _TWO_SIDED = LinearSegmentedColormap.from_list(
     "two-sided",
     [
@@ -113,7 +119,7 @@ class MetricScale:
         if column.metric in ("forget-mse", "forget-loss"):  # dark is remembered
             colours = colours.reversed()
         self.column, self.norm = column, norm(low, high)
-        self.colours = colours.with_extremes(bad=_NO_VALUE, under=colours(0.0))
+        self.colours = colours.with_extremes(bad=NO_VALUE, under=colours(0.0))
         self.label = f"{column.title} at each peer"
         if any(panel.owners for panel in panels):
             self.label += "; circled: owner of the forget set"

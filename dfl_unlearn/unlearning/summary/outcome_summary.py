@@ -9,6 +9,7 @@ from dfl_unlearn.data.request_description import (
     describe_arrival,
     describe_records,
     describe_request,
+    describe_size,
 )
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.engine.trained_run import is_scored_on_training_texts
@@ -36,7 +37,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     run, request, certificate = outcome.run, outcome.request, outcome.certificate
     facts = forgotten_lines(outcome)
     if not (request.is_nothing or request.about_graph or request.kind == "samples"):
-        facts["forgotten"] += f" ({request.size(run.data):,} samples)"
+        size = describe_size(request, run.topology.labels, run.data)
+        facts["forgotten"] += f" ({size})"
     facts["forgotten"] += describe_arrival(request.round)
     facts["forgotten"] += f", request {request.request_id or '-'}"
     is_held_out = request.is_nothing and request.test_items

@@ -210,7 +210,8 @@ def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
         ]
         data.append(marker_trace(front, marker, hover) | {"customdata": names})
         last = f", the last in round {front.y.max():.0f}" if len(peers) else ""
-        told.append(f"{len(peers)} of {len(trace.hops)} peers reach {front.name}{last}")
+        members = len(view.topology.members)
+        told.append(f"{len(peers)} of {members} peers reach {front.name}{last}")
     if shown.cone:
         cone = reference_line(shown.cone, "var(--ink)", "d")
         data.append(cone | {"hovertemplate": "", "hoverinfo": "skip"})

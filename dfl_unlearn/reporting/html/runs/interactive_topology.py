@@ -21,6 +21,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_scale_floor,
     log_spaced_trace_rows,
+    whole_peer_note,
 )
 from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
     PairwiseInfluence,
@@ -301,7 +302,7 @@ def _playback_controls(count: int, *, of_all: bool) -> Html:
 
 def _alt_text(view: InfluenceView, trace: InfluenceTrace) -> str:
     """Return the figure's alternative text, with its key numbers."""
-    network, n = view.topology, view.topology.n
+    network, n = view.topology, len(view.topology.members)
     spread, front = trace.effective_spread(), trace.front(0.1)
     first = int((spread > 0).argmax())
     reached = np.isfinite(front)
@@ -311,8 +312,8 @@ def _alt_text(view: InfluenceView, trace: InfluenceTrace) -> str:
         f"round {trace.rounds[first]} and over {spread[-1]:.1f} after round "
         f"{trace.rounds[-1]}. "
     )
-    if reached.all():
-        last = int(front.argmax())
+    if reached.sum() == n:
+        last = int(np.where(reached, front, 0).argmax())
         return words + (
             "The last peer to reach 10 % of the uniform share 1/N was "
             f"{view.called(last)}, {trace.hops[last]} hops away, in round "
@@ -331,6 +332,8 @@ def _caption(view: InfluenceView, *, of_all: bool) -> str:
     )
     if departed_peers(view):
         words += "A diamond is a peer that has left the network. "
+    if whole_peer_note(view):
+        words += "The influence is that of all data of a peer, not of the forget set. "
     if links > _MOST_LINKS:
         words += f"The {links:,} edges are too many to draw. "
     if of_all:

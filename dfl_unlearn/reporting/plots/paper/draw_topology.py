@@ -9,13 +9,13 @@ import networkx as nx
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.collections import LineCollection
-from matplotlib.colors import LogNorm
+from matplotlib.colors import LogNorm, to_rgba
 from matplotlib.transforms import Bbox
 from numpy.typing import NDArray
 from scipy.spatial import KDTree
 
 from dfl_unlearn._core.peer_names import peer_labels, peer_numbers
-from dfl_unlearn.reporting.plots._style import INFLUENCE, INK
+from dfl_unlearn.reporting.plots._style import INFLUENCE, INK, NO_VALUE
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import has_glyphs
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
@@ -34,6 +34,8 @@ _MOST_DIGITS = 2  # that fit into a node
 _KAMADA = 100
 _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
+_ARROW = 0.06  # length of an arrowhead, for positions in [-1, 1]
+_ARROW_TIP = 0.62  # of the way from the sender to the receiver
 _TINY = 4.5  # points; smaller labels are omitted
 _LEADERS = (0, 5, 10, 16, 23, 31, 40, 52, 66)  # points from node to name
 _LAYOUTS: WeakKeyDictionary[Topology, NDArray[np.float64]] = WeakKeyDictionary()
@@ -107,7 +109,22 @@ def _grid_columns(topology: Topology) -> int:
 def edge_segments(
     network: Topology, places: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Return the lines ``(K, 2, 2)`` of the edges.
+    """Return the lines ``(K, 2, 2)`` of the edges, with arrowheads if directed."""
+    lines = _edge_lines(network, places)
+    if not network.directed:
+        return lines
+    steps = lines[:, 1] - lines[:, 0]
+    tips = lines[:, 0] + _ARROW_TIP * steps
+    # A head takes at most a fifth of its line, and is as wide as it is long.
+    lengths = np.linalg.norm(steps, axis=1, keepdims=True)
+    along = steps * _ARROW / lengths.clip(min=5 * _ARROW)
+    across = along[:, ::-1] * (0.5, -0.5)
+    barbs = [np.stack([tips - along + x, tips], axis=1) for x in (across, -across)]
+    return np.concatenate([lines, *barbs])
+
+
+def _edge_lines(network: Topology, places: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the lines ``(K, 2, 2)`` of the edges, each from sender to receiver.
 
     An edge that wraps around a grid would hide behind its row or column, so it becomes
     two stubs that leave the grid on opposite sides.
@@ -120,9 +137,9 @@ def edge_segments(
     spanning = np.isclose(np.abs(steps), sides) & (counts > 2)
     wraps = (spanning & (steps[:, ::-1] == 0)).any(axis=1)
     outward = _STUB * steps[wraps] / (counts - 1).clip(min=1)
-    ends = np.concatenate([lines[wraps, 0], lines[wraps, 1]])
-    tips = ends + np.concatenate([outward, -outward])
-    return np.concatenate([lines[~wraps], np.stack([ends, tips], axis=1)])
+    leaving = np.stack([lines[wraps, 0], lines[wraps, 0] + outward], axis=1)
+    arriving = np.stack([lines[wraps, 1] - outward, lines[wraps, 1]], axis=1)
+    return np.concatenate([lines[~wraps], leaving, arriving])
 
 
 def _normalize_positions(places: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -170,19 +187,23 @@ def draw_topology_with_influence(
     """Draw the topology with each peer coloured by its fraction of the influence.
 
     ``places`` is ``(N, 2)``, from ``node_positions``. ``shares`` is ``(N,)``; exactly 0
-    is white. ``source`` is circled. ``inches`` is the panel's minimum width and height.
+    is white, and a peer that has left is grey. ``source`` is circled. ``inches`` is the
+    panel's minimum width and height.
+
     The peers in ``marked`` are named, by default the source and the most affected
     peers. So are all of up to 12 peers, and with ``named`` those of up to 64 that fit.
     """
     # Clip tiny fractions to the scale; white is only for peers not reached.
     levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
+    colours = INFLUENCE(levels)
+    colours[list(network.left)] = to_rgba(NO_VALUE)
     if marked is None:
         marked = most_affected_peers(shares, source, 5 if named else 3)
     draw_coloured_topology(
         axes,
         network,
         places,
-        INFLUENCE(levels),
+        colours,
         circled=[source],
         marked=marked,
         inches=inches,

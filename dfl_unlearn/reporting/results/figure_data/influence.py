@@ -16,7 +16,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 from dfl_unlearn.reporting.results.figure_data.unlearning import PeerPanel
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace, hops_from_nearest
 from dfl_unlearn.tracing.light_cone import at_most_one_hop_per_round
 
 _MOST_CURVES = 12
@@ -81,9 +81,13 @@ def log_spaced_trace_rows(trace: InfluenceTrace, most: int) -> Integers:
 def influence_fraction_rows(
     view: InfluenceView, rows: Iterable[int]
 ) -> Iterator[dict[str, Any]]:
-    """Yield every peer's fraction of the influence in the given trace rows."""
+    """Yield every peer's fraction of the influence in the given trace rows.
+
+    A peer that has left has none, which is NaN.
+    """
     trace = view.influence()
     shares = trace.shares()
+    shares[:, list(view.topology.left)] = np.nan
     for row in rows:
         for peer, name in enumerate(view.topology.labels):
             yield {
@@ -93,6 +97,16 @@ def influence_fraction_rows(
                 "hops": trace.hops[peer],
                 "share": shares[row, peer],
             }
+
+
+def whole_peer_note(view: InfluenceView) -> str:
+    """Return a caption's sentence if the traced data are not the forget set, or ""."""
+    request = view.request if isinstance(view, ResultsView) else None
+    if request is None or request.kind == "peer":
+        return ""
+    if view.source_peer not in request.peers:
+        return ""
+    return "This is the influence of all data of that peer, not of the forget set."
 
 
 def mean_influence_by_hop(trace: InfluenceTrace) -> tuple[Series, ...]:
@@ -117,10 +131,9 @@ def remaining_metric_of(view: ResultsView) -> str | None:
 def panel_means_by_hop(panel: PeerPanel) -> Series:
     """Return a metric's mean by hop distance from the nearest owner of a forget set."""
     network, owners = panel.outcome.run.topology, panel.outcome.request.peers
-    hops = np.array([network.hops(owner) for owner in owners], dtype=np.float64)
-    nearest = np.where(hops < 0, np.inf, hops).min(axis=0)  # -1 is unreachable
-    known = np.isfinite(nearest) & np.isfinite(panel.values)
-    distances = np.unique(nearest[known]).astype(np.int64)
+    nearest = hops_from_nearest(network, owners)
+    known = (nearest >= 0) & np.isfinite(panel.values)
+    distances = np.unique(nearest[known])
     means = [panel.values[known & (nearest == hop)].mean() for hop in distances]
     return Series(panel.name, distances, np.array(means))
 
@@ -156,3 +169,18 @@ def arrival_rounds(
         cone=cone if at_most_one_hop_per_round(view.run.config) else None,
         log_range=(0.8, 1.6 * latest),
     )
+
+
+def arrival_rows(view: InfluenceView, shown: ArrivalRounds) -> Iterator[dict[str, Any]]:
+    """Yield a row per threshold and peer; the round is inf if it was never reached."""
+    hops = view.influence().hops
+    for peers, front in shown.fronts:
+        rounds = dict(zip(peers, map(int, front.y), strict=True))
+        for peer in view.topology.members:
+            yield {
+                "series": front.name,
+                "peer": peer,
+                "name": view.topology.labels[peer],
+                "hops": hops[peer],
+                "round": rounds.get(peer, np.inf),
+            }

@@ -28,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.influence_trace import hops_from_nearest
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, TRIGGER
 from dfl_unlearn.unlearning.summary.forgetting_scores import forgets_poison
@@ -207,10 +208,10 @@ def panels_by_round(
 def panel_rows(
     column: Column, panels: Sequence[PeerPanel], places: Floats
 ) -> Iterator[dict[str, Any]]:
-    """Yield one row per panel and peer."""
+    """Yield one row per panel and peer; ``hops`` count from the nearest owner."""
     for panel in panels:
         request, network = panel.outcome.request, panel.outcome.run.topology
-        hops = network.hops(request.requester)
+        hops = hops_from_nearest(network, request.peers)
         for peer, name in enumerate(network.labels):
             yield {
                 "panel": panel.name,

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields, replace
 from typing import get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.peer_names import format_peer, format_peer_id
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -92,9 +92,11 @@ class TraceView:
     ) -> "TraceView":
         """Return the view with these positions; ``peer`` must be its source."""
         if peer is not None and self.topology.member(peer) != self.source_peer:
+            labels = self.topology.labels
             raise InvalidArgumentError(
-                f"peer: must be {self.source_peer}, whose influence was traced, got "
-                f"{validate.safe_repr(peer)}; plot the run instead"
+                f"peer: must be {format_peer_id(labels, self.source_peer)}, whose "
+                f"influence was traced, got {validate.safe_repr(peer)}; plot the run "
+                "instead"
             )
         if positions is None:
             return self
