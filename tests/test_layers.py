@@ -74,6 +74,7 @@ BACK_REFERENCES = {
     ("engine.trained_run", "unlearning.storage.erasure"),  # TrainedRun.erase
     ("engine.trained_run", "reporting.results.peer_privacy"),  # .privacy_by_peer
     ("engine.trained_run", "simulation.join_or_train_further"),  # .train and .join
+    ("engine.record.plan", "unlearning.arguments"),  # RecordPlan.for_protocols
     ("evaluation.evaluate_outcome", "evaluation.run_scores"),  # evaluate(run)
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)

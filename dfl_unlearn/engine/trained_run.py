@@ -1079,9 +1079,24 @@ def _format_score(run: TrainedRun) -> str:
         return ""
     worst = int(run.members[last.argmin()])
     return (
-        f": {run.rising_score} {last.mean():.4f}, worst {last.min():.4f} at "
+        f": {printed_score_name(run)} {printed_score(run, last.mean())}, worst "
+        f"{printed_score(run, last.min())} at "
         f"{naming.format_peer(run.topology.labels, worst)}"
     )
+
+
+def printed_score_name(run: TrainedRun) -> str:
+    """Return the name of the value that ``printed_score`` gives."""
+    if is_scored_on_training_texts(run):
+        return "training loss"
+    return "test MSE" if run.score == "mse" else f"test {run.score}"
+
+
+def printed_score(run: TrainedRun, score: float) -> str:
+    """Format a score of the history, which negates errors; a summary does not."""
+    if run.score in ("mse", "loss"):
+        score = 0.0 - score  # unlike -score, this never gives -0.0
+    return f"{score:.4f}"
 
 
 forward_moved_names(__name__)

@@ -18,6 +18,7 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import started_once
 from dfl_unlearn.errors import (
+    ConfigError,
     InvalidArgumentError,
     ProtocolCrashError,
     UnknownNameError,
@@ -90,6 +91,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
     """The result of ``compare``: print it, or export a table, figure or HTML report.
 
     ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
+    ``comparison.to_frame().to_csv(path)`` writes a CSV file.
 
     The frame, the exports and the report have all printed columns, and the figure can
     show any of them. ``rounds-to-recover`` must be named, and so must the gap above 32
@@ -178,7 +180,8 @@ class ProtocolComparison(ExportableTable, ResultsView):
                 raise refusal.error
         raise UnknownNameError(
             f"name: must be one of {', '.join(map(repr, printed))}, got "
-            f"{validate.safe_repr(name)}; all outcomes are in .outcomes"
+            f"{validate.safe_repr(name)}; all outcomes are in .outcomes, and their "
+            "names in .labels"
         )
 
     def to_frame(self) -> "pd.DataFrame":
@@ -393,6 +396,12 @@ def _reason(refusal: Refusal) -> str:
 
 
 def _resolve_protocols(given: Iterable[Named] | Named) -> list[UnlearningProtocol]:
+    if isinstance(given, Mapping) and "use" not in given:
+        raise ConfigError(
+            "protocols: must be a list, or one table with the key 'use', got a "
+            f"dictionary of {validate.safe_repr(list(given))}; pass a list, and rename "
+            "rows with to_latex(names=...)"
+        )
     kind: Any = UnlearningProtocol
     chosen = [
         parse_dataclass_strict(kind, each, "", registries=REGISTRIES, path="protocols")

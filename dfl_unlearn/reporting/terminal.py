@@ -10,6 +10,8 @@ from dfl_unlearn.engine.trained_run import (
     describe_events,
     describe_scored_test_samples,
     is_scored_on_training_texts,
+    printed_score,
+    printed_score_name,
 )
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.reporting.results.protocol_comparison import (
@@ -35,8 +37,8 @@ def training_result_lines(trained: TrainedRun) -> list[str]:
     return [
         f"TRAINED  {peers} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s of wall time: "
-        f"{trained.rising_score} {last.mean():.4f} "
-        f"(worst peer {last.min():.4f})",
+        f"{printed_score_name(trained)} {printed_score(trained, last.mean())} "
+        f"(worst peer {printed_score(trained, last.min())})",
         *([f"         {part}"] if part else []),
         *([f"         each sample: {trained.privacy}"] if trained.privacy else []),
         *([f"         {events}"] if (events := describe_events(trained)) else []),

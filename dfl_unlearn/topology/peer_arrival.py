@@ -38,10 +38,10 @@ def with_peer(
         [1, 2, 2, 1, 2, 2, 0]
     """
     if topology.directed or not is_symmetric(topology.weights):
+        got = "a directed one" if topology.directed else "asymmetric weights"
         raise TopologyError(
             "run: must have an undirected topology with symmetric weights for a peer "
-            f"to join, got {validate.safe_repr(topology.name)}; train a new run on the "
-            "larger topology"
+            f"to join, got {got}; train a new run on the larger topology"
         )
     near, peer = _resolve_neighbors(topology, neighbors), topology.n
     graph = topology.graph.copy()

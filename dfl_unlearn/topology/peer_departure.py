@@ -49,10 +49,11 @@ def without_peer(topology: Topology, peer: int) -> Topology:
         )
     remedy = "use departure='relay', which keeps it as a relay between its neighbours"
     if topology.directed or not is_symmetric(topology.weights):
+        got = "a directed one" if topology.directed else "asymmetric weights"
         raise TopologyError(
             "departure: the topology must be undirected with symmetric weights for "
-            f"{who} to leave, got {validate.safe_repr(topology.name)}, whose gossip "
-            f"would not preserve the average; {remedy}"
+            f"{who} to leave, got {got}, whose gossip would not preserve the "
+            f"average; {remedy}"
         )
     staying = [i for i in topology.members.tolist() if i != peer]
     if len(staying) < 2:

@@ -455,9 +455,10 @@ def _check_peer(n: int, **named: Any) -> None:
 def _check_walkable(topology: Topology) -> None:
     validate.of_type(Topology, topology=topology)
     if topology.directed:
+        name = f" ({validate.safe_repr(topology.name)})" if topology.name else ""
         raise TopologyError(
-            "topology: must be undirected for a token walk, got a directed one "
-            f"({validate.safe_repr(topology.name)}); add the reverse of every arc"
+            f"topology: must be undirected for a token walk, got a directed one{name}; "
+            "add the reverse of every arc"
         )
     if topology.n < 2:
         raise TopologyError(

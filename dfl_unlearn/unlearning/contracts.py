@@ -277,6 +277,9 @@ class Outcome:
         continues after its release. An uncorrected peer is named
         ``peer<i>.pending/...``; a peer that left through a request is omitted.
 
+        The file has parameters only. For a table, they expect scaled inputs; to predict
+        from raw rows, use ``module(peer, preprocess=True)``.
+
         Args:
             path: The file to write.
             secure: Whether the file is meant for deployment.

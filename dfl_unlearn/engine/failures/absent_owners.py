@@ -36,7 +36,7 @@ def announcer(run: "TrainedRun", request: ForgetRequest) -> int:
 
 def departed_owners(run: "TrainedRun", request: ForgetRequest) -> list[int]:
     """Return the owners that have left permanently."""
-    return sorted(set(_departed(run)).intersection(request.peers))
+    return sorted(set(departed_peers(run)).intersection(request.peers))
 
 
 def retain_set(run: "TrainedRun", request: ForgetRequest) -> PeerData:
@@ -60,7 +60,7 @@ def uncovered_peers(run: "TrainedRun", request: ForgetRequest) -> tuple[int, ...
     do all later requests.
     """
     if departed_owners(run, request):
-        return _departed(run)
+        return departed_peers(run)
     return run.departed
 
 
@@ -82,7 +82,8 @@ def without_models_of(state: PeerState, peers: tuple[int, ...]) -> PeerState:
     return replace(state, params=models.params)
 
 
-def _departed(run: "TrainedRun") -> tuple[int, ...]:
+def departed_peers(run: "TrainedRun") -> tuple[int, ...]:
+    """Return the peers that have left permanently through a fault."""
     draws = None if run.config.faults.transient else run.faults()
     if draws is None:
         return ()

@@ -58,14 +58,24 @@ class RecordPlan:
         """Return the smallest plan that supports the given protocols.
 
         Args:
-            *protocols: Protocol classes or instances; the union of their ``needs`` is
-                used.
+            *protocols: Names, classes or instances, or lists of them; the union of
+                their ``needs`` is used.
 
         Returns:
             The plan.
+
+        Raises:
+            UnknownNameError: If a name is not that of a protocol or a method.
         """
+        from dfl_unlearn.unlearning.arguments import as_protocol_instance
+
         needs: frozenset[RecordPart] = frozenset()
         for protocol in protocols:
+            if isinstance(protocol, list | tuple):
+                needs |= cls.for_protocols(*protocol).parts
+                continue
+            if isinstance(protocol, str):
+                protocol = as_protocol_instance(protocol)
             # If needs depends on the fields, a class stands for its default instance.
             declared = [getattr(protocol, name, None) for name in ("supports", "needs")]
             if any(isinstance(each, property) for each in declared):

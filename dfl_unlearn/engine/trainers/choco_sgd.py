@@ -173,9 +173,8 @@ class ChocoSgd:
             )
         if abs(topology.weights - topology.weights.T).max() > 1e-10:
             raise InvalidArgumentError(
-                "topology: must have symmetric weights for choco-sgd, got "
-                f"{validate.safe_repr(topology.name)}; use an undirected graph with "
-                "the default mixing, or push-sum"
+                "topology: must have symmetric weights for choco-sgd, got asymmetric "
+                "ones; use an undirected graph with the default mixing, or push-sum"
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:

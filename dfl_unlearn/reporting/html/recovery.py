@@ -26,10 +26,11 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     label_with_guarantee,
 )
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    METRICS,
+    RETAINED_CLASSES,
     ROUND_ZERO,
     RecoveryLine,
     RecoveryPanel,
+    metric_titles,
     panels_in_rows,
 )
 
@@ -45,13 +46,16 @@ def recovery_section(measured: Sequence[RecoveryPanel]) -> Html:
     panels = every[: each * _MOST_SETTINGS]
     seeds = [line.seeds for panel in panels for line in panel.lines]
     words = f"{ROUND_ZERO} Large test sets and networks are subsampled. "
+    if any(panel.omits_classes for panel in panels):
+        words += f"{RETAINED_CLASSES} "
     if max(seeds) > 1:
         words += f"Means over {format_seeds(seeds)}, with one standard deviation. "
     if left := (len(every) - len(panels)) // each:
         words += f"{left} more settings are omitted; plot them with where=. "
+    titles = metric_titles(panels)
     yaxes = [
         axis(
-            METRICS[panel.metric],
+            titles[panel.metric],
             tickformat=".1~%",
             nticks=6,
             visible=bool(panel.lines),
@@ -103,8 +107,9 @@ def _trace(line: RecoveryLine, end: int) -> Trace:
 
 def _alt_text(panels: Sequence[RecoveryPanel]) -> str:
     """Describe the first and last values in the panels of one setting."""
+    titles = metric_titles(panels)
     said = [
-        f"{METRICS[panel.metric]}: "
+        f"{titles[panel.metric]}: "
         + ", ".join(
             f"{line.method} from {100 * line.mean[0]:.1f} % to "
             f"{100 * line.mean[-1]:.1f} %"

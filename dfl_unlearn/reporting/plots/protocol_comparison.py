@@ -142,6 +142,9 @@ def comparison(
             len(columns) / max(2, int(width / scale_length_to_font(0.98)))
         )
         each = math.ceil(len(columns) / parts)
+        while each > 2 and pen.breaks_a_word(table.displayed_rows, columns, each):
+            parts += 1
+            each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # continue in a table below
             pen.table(table.displayed_rows, columns[first : first + each])
         keys = ["| retrained"] if table.reference else []
@@ -270,10 +273,26 @@ class _TablePainter:
             self.y += self._air
             self.y += self._write(0, self.y, "    ".join(keys), self._small, color=GREY)
 
-    def table(self, rows: Sequence[Row], columns: Sequence[_BarColumn]) -> None:
-        """Draw the header, the reference rows and the protocol rows, with rules."""
+    def breaks_a_word(
+        self, rows: Sequence[Row], columns: Sequence[_BarColumn], each: int
+    ) -> bool:
+        """Return whether tables of ``each`` columns are too tight for their titles."""
+        for first in range(0, len(columns), each):
+            shown = columns[first : first + each]
+            *_, step = self._layout(rows, shown)
+            if self._widest_word(shown) > step - 0.4 * self._gap:
+                return True
+        return False
+
+    def _widest_word(self, columns: Sequence[_BarColumn]) -> float:
         words = (w for c in columns for w in c.title.replace("-", "- ").split())
-        least = max(text_width(word, self._small) for word in (*words, "-0.00000"))
+        return max(text_width(word, self._small) for word in words)
+
+    def _layout(
+        self, rows: Sequence[Row], columns: Sequence[_BarColumn]
+    ) -> tuple[list[str], list[str], float, float]:
+        """Return wrapped names and guarantees, and the widths of names and a column."""
+        least = max(self._widest_word(columns), text_width("-0.00000", self._small))
         free = self.width - len(columns) * (least + self._gap) - 0.01
         most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
         names = [wrap_label(row.method, most, self._size) for row in rows]
@@ -285,7 +304,11 @@ class _TablePainter:
             if self.narrow
             else (left, self.width - right - self._gap)
         )
-        step = (end - left) / len(columns)
+        return names, claims, left, (end - left) / len(columns)
+
+    def table(self, rows: Sequence[Row], columns: Sequence[_BarColumn]) -> None:
+        """Draw the header, the reference rows and the protocol rows, with rules."""
+        names, claims, left, step = self._layout(rows, columns)
         starts = [left + self._gap + k * step for k in range(len(columns) + 1)]
         titles = [
             wrap_to_width(c.title, step - 0.4 * self._gap, self._small) for c in columns

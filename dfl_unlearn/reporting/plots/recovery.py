@@ -26,9 +26,10 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_guarantee
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    METRICS,
+    RETAINED_CLASSES,
     ROUND_ZERO,
     RecoveryPanel,
+    metric_titles,
     panels_in_rows,
     recovery_of_outcomes,
     recovery_rows,
@@ -45,7 +46,8 @@ def recovery(
     """Test accuracy, forget accuracy and attack success after each recovery round.
 
     Round 0 is directly after the unlearning step. A protocol without recovery rounds is
-    a dotted horizontal line. Each request has its own row of panels.
+    a dotted horizontal line. Each request has its own row of panels. The test accuracy
+    leaves out classes that are forgotten entirely, and its label then says so.
 
     Args:
         view: The outcomes.
@@ -62,14 +64,15 @@ def draw_recovery(
     """Draw the panels, with a row for each setting."""
     if not measured:
         raise MissingInputError(
-            "recovery: needs an outcome with a recovery curve, got none; unlearn with "
-            "this version, on data with classes"
+            "recovery: needs an outcome with a recovery curve, got none; plot the "
+            "result of unlearning a classifier, or use the plot 'comparison'"
         )
     shown, each = panels_in_rows(measured, metrics)
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
     columns = each if each > 1 else min(len(shown), 2 if narrow else 3)
     columns = 1 if narrow and len(shown) <= 3 else columns
-    names = [f"{METRICS[panel.metric].removesuffix(' rate')} (%)" for panel in shown]
+    titles = metric_titles(shown)
+    names = [f"{titles[panel.metric].removesuffix(' rate')} (%)" for panel in shown]
     tight = narrow and each > 1 and columns > 1  # no room for labels between panels
     high = 2.1 if len(shown) == 1 else 1.15 if tight else 1.45 if narrow else 1.7
     panels = setting_panels(
@@ -89,12 +92,14 @@ def draw_recovery(
         if not any(below.lines for below in shown[k + columns :: columns]):
             axes.set_xlabel("round" if tight else "recovery round")
         if not tight and (each > 1 or k % columns == 0):
-            axes.set_ylabel(names[k])
+            axes.set_ylabel(names[k].replace("-class ", "-class\n"))
     add_height(figure, scale_length_to_font(0.2))
     seeds = [line.seeds for panel in shown for line in panel.lines]
     spread = [spread_key(seeds)] if max(seeds) > 1 else []
     legend_below(figure, [*keys.values(), *spread])
     add_caption(figure, f"Scores after each recovery round. {ROUND_ZERO}")
+    if any(panel.omits_classes for panel in shown):
+        add_caption(figure, RETAINED_CLASSES)
     keep_rows(figure, lambda: recovery_rows(shown))
 
 

@@ -121,9 +121,12 @@ def _score_rows(scores: ScoreCurves) -> Rows:
 def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
     """Test accuracy against the bytes sent in training and for requests.
 
-    ``plot`` also accepts a list or a dictionary of runs for this figure.
+    ``plot`` also accepts a list or a dictionary of runs for this figure. It shows the
+    requests that a run has served, so pass ``outcome.as_run()`` to see an outcome's.
     """
     draw_accuracy_vs_bytes(label_by_trainer([view.run]), figure)
+    if any(outcome.run.requests >= view.run.requests for outcome in view.outcomes):
+        add_caption(figure, "The compared protocols are not included.")
 
 
 def _colours_of_runs(runs: Iterable[TrainedRun]) -> Iterable[str]:

@@ -54,8 +54,8 @@ _GREEK = "αβγδζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
 _ARROWS = {"lower": "downarrow", "higher": "uparrow", "retrained": "approx"}
 _MARKS = (
     r"% Bold: the best mean of a setting, which is the lowest ($\downarrow$), the "
-    r"highest ($\uparrow$) or the closest to retraining ($\approx$). Retraining and "
-    "doing nothing do not compete."
+    r"highest ($\uparrow$) or the closest to retraining ($\approx$). Retraining, also "
+    "by fast-retrain, and doing nothing do not compete."
 )
 # A page of the table's size, so that no table is cut off.
 _DOCUMENT = r"""\documentclass{article}

@@ -12,6 +12,7 @@ from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.absent_owners import departed_peers, uncovered_peers
 from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
 from dfl_unlearn.engine.messages.transport import (
     Dissemination,
@@ -143,9 +144,11 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
         sent_to = {}
     for owner, counts in sent_to.items():
         most = max(counts.values(), default=0)
-        each = f"{most} to each" if len(set(counts.values())) <= 1 else f"up to {most}"
+        is_exact = len(set(counts.values())) <= 1 and not run.config.faults.unreliable
+        each = str(most) if is_exact else f"up to {most}"
         if counts:
-            parts.append(f"{owner} sent {each} of {format_peers(sorted(counts))}")
+            receivers = format_peers(sorted(counts))
+            parts.append(f"{owner} sent {each} to each of {receivers}")
     none = "none, there is one peer" if run.topology.n == 1 else "none by the owners"
     training = [
         entry
@@ -183,6 +186,13 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
             f"{format_peers(run.topology.left)} left the network earlier, with "
             "everything received until then; those messages are not counted above"
         )
+    departed = departed_peers(run)
+    # The outcome's certificate names the uncovered ones later.
+    if unnamed := sorted(set(departed).difference(uncovered_peers(run, request))):
+        lines.append(
+            f"{format_peers(unnamed)} left through a fault, with everything received "
+            "until then"
+        )
     known_to = {
         entry.release_id: entry.request_id
         for entry in run.ledger.entries
@@ -206,7 +216,9 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
             "messages of earlier requests depend on this forget set and may not be "
             "noised; anyone who stored them can compare them with later ones"
         )
-    reached = _influenced_peers(run, request.peers, rounds)
+    # A peer that has left gets no later model; another line says what it holds.
+    influenced = _influenced_peers(run, request.peers, rounds)
+    reached = [i for i in influenced if i not in (*run.topology.left, *departed)]
     if reached:
         lines.append(
             f"before/after exposure: model released at round {rounds} to "

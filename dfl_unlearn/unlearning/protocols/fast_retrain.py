@@ -319,7 +319,8 @@ class FastRetrain(SupportAttributes):
 
     def _reason(self, run: TrainedRun) -> str:
         if self.solver == "convex":
-            return "since the model is strongly convex"
+            unused = ", so hops is not used" if self.hops else ""
+            return f"since the model is strongly convex{unused}"
         solver, reason = default_solver(run)
         is_default = solver == self.solver and not self.hops
         return f"since {reason}" if is_default else "as its options say"

@@ -12,7 +12,10 @@ from dfl_unlearn.data.request_description import (
     describe_size,
 )
 from dfl_unlearn.engine.sample_privacy import format_epsilon
-from dfl_unlearn.engine.trained_run import is_scored_on_training_texts
+from dfl_unlearn.engine.trained_run import (
+    is_scored_on_training_texts,
+    printed_score_name,
+)
 from dfl_unlearn.unlearning.contracts import Outcome, format_guarantee
 from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON
 from dfl_unlearn.unlearning.summary.forgetting_scores import ForgettingScores
@@ -67,7 +70,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     forgetting = ForgettingScores(outcome)
     facts |= forgetting.line() | retained_texts_line(outcome)
     if score := format_test_scores(outcome):
-        facts[run.rising_score] = score
+        facts[printed_score_name(run)] = score
     for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
         if cost is not None:
             facts[name] = (

@@ -35,7 +35,10 @@ def format_protocol(protocol: UnlearningProtocol) -> str:
             return (
                 f"{with_method_names(label)} {format_settings_line(changed)}".rstrip()
             )
-    return f"{label} {format_settings(protocol)}".rstrip()
+    settings = format_settings(protocol)
+    if getattr(protocol, "epsilon", None) is None:  # a default of None is left out
+        settings = format_settings_line(non_default_settings(protocol))
+    return f"{label} {settings}".rstrip()
 
 
 def _named(label: str) -> AtPeer | None:

@@ -17,6 +17,7 @@ from dfl_unlearn.engine.trained_run import (
     TrainedRun,
     describe_scored_test_samples,
     is_scored_on_training_texts,
+    printed_score,
 )
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -64,7 +65,7 @@ def format_test_scores(outcome: Outcome) -> str:
         else:
             scaled = scaled_like(run.data, source.data)
             scores = peer_scores(run.model, params[peers], scaled, rows=rows)
-        return f"{scores.mean():.4f}"
+        return printed_score(run, scores.mean())
 
     with limited_threads(run.config.threads), on_run_device(run.config):
         text = f"{score(outcome)}, before {score(run)}"

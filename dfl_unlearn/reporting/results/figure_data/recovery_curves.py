@@ -23,12 +23,17 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
 
 METRICS = {name: COLUMNS[name].title for name in CURVES}
 ROUND_ZERO = (
     "Round 0 is directly after the unlearning step; a protocol without recovery rounds "
     "is a dotted line."
 )
+RETAINED_CLASSES = (
+    "The retained-class accuracy is the test accuracy without the forgotten classes."
+)
+_TEST = "test-accuracy"
 _Curve = tuple[Integers, Floats]
 
 
@@ -50,11 +55,15 @@ class RecoveryLine:
 
 @dataclass(frozen=True)
 class RecoveryPanel:
-    """One metric in one setting, which is "" if there is no other."""
+    """One metric in one setting, which is "" if there is no other.
+
+    ``omits_classes`` says that the test samples of forgotten classes are left out.
+    """
 
     setting: str
     metric: str
     lines: tuple[RecoveryLine, ...]
+    omits_classes: bool = False
 
     @property
     def last_round(self) -> int:
@@ -65,10 +74,15 @@ class RecoveryPanel:
 def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
     """Return the panels of a run's outcomes; each request is a setting."""
     found: dict[tuple[str, str], list[RecoveryLine]] = {}
+    omitting: set[tuple[str, str]] = set()
     claims = view.guarantees
     for k, outcome in enumerate(view.outcomes):
         if (curve := outcome.recovery) is None:
             continue
+        setting = view.asked[k] and f"request {view.asked[k]}"
+        data = outcome.run.data
+        if len(data.vanished_classes(outcome.request.mask(data))):
+            omitting.add((setting, _TEST))
         for metric, values in curve.by_metric().items():
             line = _line_over_seeds(
                 view.methods[k],
@@ -76,9 +90,11 @@ def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
                 view.styles[view.labels[k]],
                 [[(curve.rounds, values)]],
             )
-            setting = view.asked[k] and f"request {view.asked[k]}"
             found.setdefault((setting, metric), []).append(line)
-    return [RecoveryPanel(*key, tuple(lines)) for key, lines in found.items()]
+    return [
+        RecoveryPanel(*key, tuple(lines), key in omitting)
+        for key, lines in found.items()
+    ]
 
 
 def recovery_of_sweep(
@@ -96,8 +112,16 @@ def recovery_of_sweep(
         )
         if lines:
             title = block.title if len(table.blocks) > 1 else ""
-            panels.append(RecoveryPanel(title, metric, lines))
+            omits = metric == _TEST and any(CLASS in row.cells for row in block.rows)
+            panels.append(RecoveryPanel(title, metric, lines, omits))
     return panels
+
+
+def metric_titles(panels: Iterable[RecoveryPanel]) -> dict[str, str]:
+    """Return each metric's title; a table's test accuracy has all classes."""
+    if any(panel.omits_classes for panel in panels):
+        return METRICS | {_TEST: "retained-class accuracy"}
+    return METRICS
 
 
 def _curves_by_seed(block: Block, method: str, metric: str) -> list[list[_Curve]]:

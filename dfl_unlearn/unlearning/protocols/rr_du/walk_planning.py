@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -74,8 +73,8 @@ def check_topology_walkable(
     if topology.directed:
         raise TopologyError(
             "rr-du: needs an undirected topology, so that the token can return over "
-            f"every edge, got a directed one ({validate.safe_repr(topology.name)}); "
-            "add the reverse of every edge, or leave rr-du out"
+            "every edge, got a directed one; add the reverse of every edge, or leave "
+            "rr-du out"
         )
     if request.peers:
         _effective_natural_visit(protocol, topology, request.requester)
