@@ -91,10 +91,10 @@ def test_a_sweep_of_0_5_keeps_its_cases_if_a_draw_rounds_differently(
     data, model = peers_of(partition_graph(load_graph("karate"), peers=3), "gcn")
     base = {"topology": {"use": "path", "n": 3}, "data": data, "model": model}
     sweep = dfl.Sweep(base=base, axes={"training.rounds": [2]}, seeds=[1, 0])
-    digest, draw = case_input_digests._digest, dfl.FlatModel.init
+    digest, draw = case_input_digests.input_digest, dfl.FlatModel.init
     with monkeypatch.context() as patch:
         patch.setattr(
-            case_input_digests, "_digest", lambda x: digest(x, StructureDigester)
+            case_input_digests, "input_digest", lambda x: digest(x, StructureDigester)
         )
         patch.setattr(dfl.FlatModel, "init", lambda *given: draw(*given) * factor)
         dfl.run_sweep(sweep, tmp_path)
@@ -152,7 +152,7 @@ def test_a_language_model_keeps_the_name_that_0_4_gave_it(tmp_path, monkeypatch)
 
 def test_an_edited_layer_of_a_model_of_the_zoo_is_noticed():
     model = dfl.zoo.build("mlp", input_shape=(4,), num_classes=3)
-    before = case_input_digests._digest(model)
+    before = case_input_digests.input_digest(model)
     *_, (_, last) = model.modules()
     last.register_forward_hook(lambda layer, inputs, outputs: 2 * outputs)
-    assert case_input_digests._digest(model) != before
+    assert case_input_digests.input_digest(model) != before
