@@ -662,15 +662,7 @@ def _add_common_certificate_notes(
             f"{len(request.coalesced)} requests ({', '.join(request.coalesced)}) "
             "executed as one: one correction, one release"
         )
-    delta = certificate.delta or certificate.nominal_delta or 0.0
-    owner = min(request.peers, key=lambda peer: int(run.data.retained[peer]))
-    rows = int(run.data.retained[owner])
-    if delta * rows >= 1:
-        weak = (
-            f"weak: δ = {delta:g} is not below 1/n = {1 / rows:.3g} (n = {rows} "
-            f"samples of peer {owner}): a mechanism that reveals one of them would "
-            "satisfy this guarantee"
-        )
+    if weak := describe_weak_delta(certificate, run, request):
         notes.append(weak)
         warnings.warn(
             f"request {request.request_id}: {weak}; lower delta",
@@ -678,3 +670,19 @@ def _add_common_certificate_notes(
             stacklevel=4,
         )
     return replace(certificate, notes=tuple(notes))
+
+
+def describe_weak_delta(
+    certificate: Certificate, run: TrainedRun, request: ForgetRequest
+) -> str:
+    """Return why a certificate's delta is too large for an owner's samples, or ""."""
+    delta = certificate.delta or certificate.nominal_delta or 0.0
+    owner = min(request.peers, key=lambda peer: int(run.data.retained[peer]))
+    rows = int(run.data.retained[owner])
+    if delta * rows < 1:
+        return ""
+    return (
+        f"weak: δ = {delta:g} is not below 1/n = {1 / rows:.3g} (n = {rows} "
+        f"samples of peer {owner}): a mechanism that reveals one of them would "
+        "satisfy this guarantee"
+    )

@@ -22,6 +22,7 @@ from dfl_unlearn.reporting.results.trial import Trial, Worlds
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
+from dfl_unlearn.unlearning.apply import describe_weak_delta
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
@@ -106,6 +107,11 @@ def _protocol_notes(
         notes.append(
             Note("Forgetting is not judged without reference=True.", "unjudged")
         )
+    if outcome.certificate and outcome.certificate.delta:
+        weak = describe_weak_delta(outcome.certificate, outcome.run, outcome.request)
+        if weak:
+            finding = f"The guarantee of {name} is {weak}."
+            notes.append(Note.advising("weak-delta", finding, "Lower delta."))
     return tuple(Note.of(note) for note in notes if note)
 
 

@@ -119,6 +119,15 @@ def test_a_table_states_the_delta_of_certificates_unless_it_is_the_default():
     )
 
 
+@pytest.mark.filterwarnings("ignore:.*is not below 1/n")
+def test_a_study_notes_a_delta_that_is_too_large_for_the_owner():
+    protocols = [dfl.NewtonFisher(delta=delta) for delta in (1e-4, 0.2)]
+    study = dfl.benchmark(request=REQUEST, protocols=protocols, **STUDY)
+    note = note_of(study, "weak-delta")
+    assert "is weak: δ = 0.2 is not below 1/n" in note
+    assert "0.0001" not in note
+
+
 def test_a_private_table_says_if_its_reference_shares_the_noise():
     trainer = dfl.DpGossip(noise_multiplier=2, delta=0.01)
     both = ["dp-gossip", "retrain"]
