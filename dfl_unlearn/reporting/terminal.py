@@ -14,12 +14,14 @@ from dfl_unlearn.engine.trained_run import (
     printed_score_name,
 )
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.reporting.results.figure_data.influence import network_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.exact_influence import best_influence
+from dfl_unlearn.tracing.influence_trace import with_network_changes
 from dfl_unlearn.tracing.reach_time_summary import MEASURED
 from dfl_unlearn.unlearning.contracts import Outcome
 
@@ -49,7 +51,7 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     """Return a table of a peer's influence by hop and round; [] without a record."""
     if trained.record is None:
         return []
-    trace = best_influence(trained, source)
+    trace = with_network_changes(best_influence(trained, source), trained)
     shares = trace.by_hop()
     rounds = len(trace.rounds)
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
@@ -69,7 +71,8 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
         cells = "".join(f"{shares[r - 1, hop]:>{width}.2%}" for r in chosen)
         lines.append(f"  {hop:>4} {(trace.hops == hop).sum():>5}{cells}")
     reach = replace(trace.reach(), who=who)
-    return [*lines, *wrap_lines(str(reach), first="  ", later="  ")]
+    summary = f"{reach} {network_note(trace, trained.topology.labels)}".rstrip()
+    return [*lines, *wrap_lines(summary, first="  ", later="  ")]
 
 
 def comparison_lines(

@@ -93,7 +93,9 @@ from dfl_unlearn.tracing.influence_trace import (
     best_trace,
     hops_from_nearest,
     influence_trace,
+    join_rounds,
     mixing_power,
+    with_network_changes,
 )
 from dfl_unlearn.tracing.light_cone import event_mixing_traces, push_sum_masses
 from dfl_unlearn.tracing.replay_with_peer_joins import (
@@ -110,6 +112,7 @@ _LOG = logging.getLogger(__name__)
 _AFFORDABLE = 5e8
 _MEASURABLE = 2e10  # the same for leave_out, used where no other mode applies
 _AUTOGRAD = 10  # approximate slowdown of a model that is not linear
+_BY_NAME = "run.topology.peer_index(name) gives the index of a named peer"
 
 
 @phase("tracing influence")
@@ -128,9 +131,12 @@ def track_influence(
     The cost is about two to three gradients per step for each peer that the data have
     reached.
 
+    If a peer keeps some of its samples, these gain the weight that the traced ones
+    lose. A request with ``normalization="fixed"`` leaves their weight as it is.
+
     Args:
         run: The trained run; its record must hold ``initial_state``.
-        what: A forget request, or a peer for all of its data.
+        what: A forget request, or a peer's index for all of its data.
         mode: ``exact`` differentiates a replay of training; ``leave_out`` also trains
             without the data, and supports every trainer. For the other modes see
             ``influence_trace`` (``norm_bound`` applies to entire peers only, and
@@ -165,6 +171,21 @@ def track_influence(
     validate.integer(every=every, at_least=1)
     validate.of_type(bool, vectors=vectors)
     check_horizon(rounds)
+    if isinstance(what, str):
+        validate.integer(what=what, why=_BY_NAME)
+    trace = _trace_in_mode(run, what, mode, every, vectors, rounds, allow_float32)
+    return with_network_changes(trace, run)
+
+
+def _trace_in_mode(
+    run: TrainedRun,
+    what: ForgetRequest | int,
+    mode: InfluenceMode,
+    every: int,
+    vectors: bool,
+    rounds: Horizon,
+    allow_float32: bool,
+) -> InfluenceTrace:
     chosen = TracedSamples(run, what)
     if run.carried_out and run.record is None:
         if vectors or not exactly_removed_peers(run).issuperset(chosen.owners):
@@ -251,7 +272,7 @@ def mixing_power_traces(
         return
     mixing = mixing_of(run, "mixing_power")
     form = "atc" if events else run.config.trainer.form
-    joined = {join.peer: join.round for join in run.joins}
+    joined = join_rounds(run)
     if mixing is not None and len(sources) > 1:
         mixing = cache(mixing)
     mass = (
@@ -438,7 +459,7 @@ def who_influenced(
 
     Args:
         run: The trained run; its record must hold ``initial_state``.
-        peer: The peer whose model is examined.
+        peer: The index of the peer whose model is examined.
         direction: The vector v. ``movement`` is the unit vector from the peer's initial
             to its final parameters, so a value is the part of that distance due to u's
             data, to first order. ``test_loss`` is the gradient of the mean test loss
@@ -461,6 +482,7 @@ def who_influenced(
         0.0
     """
     validate.of_type(TrainedRun, run=run)
+    validate.integer(peer=peer, why=_BY_NAME)
     run.data.check_peer(peer)
     check_differentiable(run)
     replay = replay_of(run)

@@ -26,7 +26,7 @@ Three functions use only the topology: ``first_contact`` (the light cone),
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
@@ -43,6 +43,7 @@ from dfl_unlearn.engine.record.effective_mixing_matrices import (
     RoundWeights,
 )
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingRecordError,
@@ -51,7 +52,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.topology.adjacency import hop_distances
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
-from dfl_unlearn.tracing.reach_time_summary import Reach
+from dfl_unlearn.tracing.reach_time_summary import Reach, describe_joins
 
 InfluenceMode = Literal["exact", "norm_bound", "mixing_power", "leave_out"]
 Horizon = int | Literal["arrival"] | None
@@ -83,6 +84,9 @@ class InfluenceTrace:
         topology: The graph, which figures of the trace need; or None.
         partial: Whether it ends before the last round of training.
         forget_set: The traced samples in words; empty if they are all of the source's.
+        joined: For each peer that joined, the number of rounds completed by then.
+        scheduled: Whether training followed a schedule of graphs. ``hops`` are those
+            of the fixed topology even then.
     """
 
     source: int
@@ -96,6 +100,8 @@ class InfluenceTrace:
     topology: Topology | None = None
     partial: bool = False
     forget_set: str = ""
+    joined: Mapping[int, int] = field(default_factory=dict)
+    scheduled: bool = False
 
     def __repr__(self) -> str:
         """Return the source, mode and size of the trace."""
@@ -109,6 +115,10 @@ class InfluenceTrace:
         if self.topology is None:
             return self.hops >= 0
         return np.isin(np.arange(self.topology.n), self.topology.members)
+
+    def present(self) -> NDArray[np.bool_]:
+        """Return whether each peer had joined by each round's end, ``(T', N)``."""
+        return presence(self.joined, self.rounds, len(self.hops))
 
     def until(self, rounds: Horizon) -> "InfluenceTrace":
         """Return the trace up to a round, or up to ``reach().half``."""
@@ -135,11 +145,14 @@ class InfluenceTrace:
         return shares
 
     def by_hop(self) -> NDArray[np.float64]:
-        """Return the mean share at each hop distance, shape ``(T', diameter+1)``."""
-        shares = self.shares()
+        """Return the mean share at each hop distance, shape ``(T', diameter+1)``.
+
+        A peer counts once it has joined; the mean is 0 until the first one has.
+        """
+        shares = np.ma.array(self.shares(), mask=~self.present())
         means: NDArray[np.float64] = np.stack(
             [
-                shares[:, self.hops == h].mean(axis=1)
+                shares[:, self.hops == h].mean(axis=1).filled(0.0)
                 for h in range(int(self.hops.max()) + 1)
             ],
             axis=1,
@@ -181,6 +194,7 @@ class InfluenceTrace:
             rounds=int(self.rounds.max(initial=0)),
             mode=self.mode,
             partial=self.partial,
+            joins=describe_joins(self.joined, self.labels),
         )
 
     def effective_spread(self) -> NDArray[np.float64]:
@@ -198,6 +212,28 @@ class InfluenceTrace:
         uniform = np.where(self._members, 1 / self._members.sum(), 0.0)
         distance: NDArray[np.float64] = np.abs(self.shares() - uniform).sum(axis=1) / 2
         return distance
+
+
+def join_rounds(run: TrainedRun) -> dict[int, int]:
+    """Return the number of rounds that were completed when each later peer joined."""
+    return {join.peer: join.round for join in run.joins}
+
+
+def presence(
+    joined: Mapping[int, int], rounds: NDArray[np.int64], n: int
+) -> NDArray[np.bool_]:
+    """Return a mask ``(T', n)`` of the peers that have joined by the end of ``rounds``.
+
+    The state after a round includes the joins that follow it.
+    """
+    since = np.array([joined.get(peer, 0) for peer in range(n)])
+    return rounds[:, None] >= since
+
+
+def with_network_changes(trace: InfluenceTrace, run: TrainedRun) -> InfluenceTrace:
+    """Return the trace with the joins and the schedule of its run."""
+    scheduled = run.config.schedule is not None
+    return replace(trace, joined=join_rounds(run), scheduled=scheduled)
 
 
 def hops_from_nearest(topology: Topology, owners: Sequence[int]) -> NDArray[np.int64]:

@@ -15,7 +15,12 @@ from dfl_unlearn.errors import InvalidTypeError, UnknownPeerError
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
 from dfl_unlearn.tracing.asked_influence import asked_influence
 from dfl_unlearn.tracing.exact_influence import check_horizon
-from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import (
+    Horizon,
+    InfluenceMode,
+    InfluenceTrace,
+    with_network_changes,
+)
 from dfl_unlearn.tracing.recent_traces import remembered_influence
 
 _LOG = logging.getLogger(__name__)
@@ -43,8 +48,9 @@ def influence(
     trainers --verbose`` shows which trainers support the other two modes.
     ``norm_bound`` needs a model that is convex, also under any clipping, and does not
     support ``peer_weighting="updates"``. Neither it nor ``exact`` is available with
-    Byzantine peers, Flower clients or a custom synchronous trainer. After a peer has
-    joined, ``exact`` needs ``d-sgd``.
+    Byzantine peers, ``local_layers``, Flower clients or a custom synchronous trainer.
+    After a peer has joined, ``exact`` needs ``d-sgd``. Where ``exact`` is not
+    available, the default is ``leave_out``.
 
     The default is ``exact`` for linear models and MLPs, where closed forms make it take
     a few times as long as training. Other models need autograd for it, which is slower,
@@ -108,6 +114,7 @@ def influence(
             "unlearning; %s",
             REMEDY,
         )
+    trace = with_network_changes(trace, run)
     return replace(trace, labels=run.topology.labels, topology=run.topology)
 
 

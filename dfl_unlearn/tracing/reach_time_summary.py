@@ -1,7 +1,9 @@
 """Summary of when a peer's influence reached all other peers."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+
+from dfl_unlearn._core.peer_names import format_peer
 
 MEASURED = {
     "exact": "",
@@ -29,6 +31,21 @@ def describe_modes(modes: Iterable[str]) -> str:
     return " and ".join(words)
 
 
+def describe_joins(joined: Mapping[int, int], labels: Sequence[str]) -> str:
+    """Say in a sentence when peers joined, given their rounds; "" if none did."""
+    if not joined:
+        return ""
+    first, last = min(joined.values()), max(joined.values())
+    when = f"after round {first}"
+    if first < last:
+        when = f"after rounds {first} to {last}"
+    if len(joined) > 1:
+        return f"{len(joined)} peers joined {when}."
+    (peer,) = joined
+    who = format_peer(labels, peer) if labels else f"peer {peer}"
+    return f"{who[0].upper()}{who[1:]} joined {when}."
+
+
 @dataclass(frozen=True, kw_only=True)
 class Reach:
     """The rounds by which a peer's influence had reached every peer.
@@ -48,6 +65,8 @@ class Reach:
         rounds: The last round of the trace.
         mode: How the influence was measured, as in ``InfluenceTrace``.
         partial: Whether training went on after the trace's last round.
+        joins: A sentence on the peers that joined later, or "". They are among the N
+            peers, and rounds count from the start of training.
 
     Example:
         >>> from dfl_unlearn import PeerData, influence, simulate
@@ -66,9 +85,18 @@ class Reach:
     rounds: int
     mode: str
     partial: bool = False
+    joins: str = ""
 
     def __str__(self) -> str:
         """Return the rounds in words, and mark estimates as such."""
+        if not self.joins:
+            return self._arrival()
+        return (
+            f"{self._arrival()} {self.joins} Rounds count from the start of training, "
+            f"and shares refer to all {self.peers} peers."
+        )
+
+    def _arrival(self) -> str:
         start, how = f"The influence of {self.who} reached", MEASURED[self.mode]
         end = f"by the last round ({self.rounds})"
         limit = ""

@@ -93,7 +93,9 @@ def deviations_from_dsgd(
         network = config.schedule
     if network is not None and network.stochastic != "doubly":
         found["weights"] = f"weights that are {network.stochastic} stochastic only"
-    if config.local_layers or (model is not None and model.mix_block is not None):
+    if config.local_layers:
+        found["averaging"] = "local_layers, which are not averaged"
+    elif model is not None and model.mix_block is not None:
         found["averaging"] = "a model with a custom averaging rule"
     return found
 

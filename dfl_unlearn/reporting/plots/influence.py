@@ -50,6 +50,7 @@ from dfl_unlearn.reporting.plots.topology import (
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
 from dfl_unlearn.reporting.results.figure_data.influence import (
+    SCHEDULE_NOTE,
     InfluenceView,
     arrival_rounds,
     arrival_rows,
@@ -58,6 +59,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     influence_scale_floor,
     log_spaced_trace_rows,
     mean_influence_by_hop,
+    network_note,
     panel_means_by_hop,
     remaining_metric_of,
     whole_peer_note,
@@ -134,7 +136,8 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     origin = "the nearest owner"
     if len(owners) == 1:
         origin = f"peer {peer_label(view.topology.labels, min(owners))}"
-    axes.set_xlabel(escape_label(f"hops from {origin}"))
+    scheduled = view.run.config.schedule is not None
+    axes.set_xlabel(_of_graph(escape_label(f"hops from {origin}"), scheduled))
     axes.set_ylabel(metric.replace("-", " "))
     add_title(figure, "What remains, by hop distance")
     averaged = "all peers"
@@ -145,6 +148,8 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
         f"The {metric.replace('-', ' ')} after each protocol, as a mean over the peers "
         f"at each distance from {origin}. The legend gives the mean over {averaged}.",
     )
+    if scheduled:
+        add_caption(figure, SCHEDULE_NOTE)
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "hops", metric))
 
@@ -170,10 +175,11 @@ def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
     axes.set_xlabel("round")
     axes.set_ylabel("mean fraction per peer")
     title = trace_title(trace, "influence of peer {} by hop distance", labels)
-    add_title(figure, title)
+    add_title(figure, _of_graph(title, trace.scheduled).replace("\n", " "))
     add_caption(
         figure,
         f"{title}. {SHARE} A curve is a mean over the peers at one distance.",
+        network_note(trace, labels),
         whole_peer_note(view),
     )
     label_line_ends(axes)
@@ -217,7 +223,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     add_title(figure, title)
     add_caption(figure, f"{title}. {SHARE} White means that none has arrived.")
-    add_caption(figure, whole_peer_note(view))
+    add_caption(figure, network_note(trace, labels), whole_peer_note(view))
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
     bar.set_label(
         "fraction of the influence\nwhite: not reached", size=small_font_size()
@@ -236,8 +242,9 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
 def influence_front(view: ResultsView, figure: Figure) -> None:
     """Round in which a peer reaches 10 % and 50 % of the uniform influence, by hop.
 
-    The dashed line is the lower bound of one round per hop. It is omitted for
-    time-varying topologies, where hops refer to the run's nominal topology.
+    The dashed line is the lower bound of one round per hop, from the round in which
+    the peer joined. It is omitted where a hop need not take a round, as in time-varying
+    topologies, whose hops refer to the run's fixed topology.
     """
     trace, labels = view.influence(), view.topology.labels
     width, narrow = width_and_panel_stacking(figure, 5.5)
@@ -261,7 +268,7 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     axes.set_xticks(range(0, far + 1, far // 11 + 1))
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
-    axes.set_xlabel(hops_from(labels, trace.source))
+    axes.set_xlabel(_of_graph(hops_from(labels, trace.source), trace.scheduled))
     axes.set_ylabel("arrival round")
     title = trace_title(trace, "arrival of the influence of peer {}", labels)
     add_title(figure, title)
@@ -270,6 +277,7 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
         f"{title}. A point is the first round in which a peer holds that part of the "
         "share that it would have if all shares were equal.",
         late,
+        network_note(trace, labels),
         whole_peer_note(view),
     )
     legend_below(figure, axes.get_legend_handles_labels()[0])
@@ -282,6 +290,11 @@ def hops_from(labels: Sequence[str], peer: int) -> str:
     if len(name) > SHORT_NAME:  # the title has it
         return "hops from this peer"
     return escape_without_truncating(f"hops from peer {name}")
+
+
+def _of_graph(label: str, scheduled: bool) -> str:
+    """Qualify a label of distances if training did not use the graph that has them."""
+    return f"{label}\nin the fixed topology" if scheduled else label
 
 
 def trace_title(
@@ -354,7 +367,7 @@ def _label_rows(
     if names:
         axes.set_yticks(np.arange(len(order)) + 0.5, names)
         axes.tick_params(axis="y", length=0, labelsize=small_font_size())
-        axes.set_ylabel("peer, nearest first")
+        axes.set_ylabel(_of_graph("peer, nearest first", trace.scheduled))
         return
     hops = trace.hops[order]
     middles = {int(h): float(np.flatnonzero(hops == h).mean()) for h in np.unique(hops)}
@@ -363,4 +376,4 @@ def _label_rows(
         if not shown or middle - middles[shown[-1]] > 0.04 * len(order):
             shown.append(hop)
     axes.set_yticks([middles[h] + 0.5 for h in shown], [str(h) for h in shown])
-    axes.set_ylabel(hops_from(labels, trace.source))
+    axes.set_ylabel(_of_graph(hops_from(labels, trace.source), trace.scheduled))

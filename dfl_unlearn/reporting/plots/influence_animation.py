@@ -39,7 +39,9 @@ from dfl_unlearn.reporting.plots.resolve_arguments import (
     last_plotted_round,
 )
 from dfl_unlearn.reporting.plots.topology import (
+    FIXED_EDGES,
     HAS_LEFT,
+    NOT_JOINED,
     check_rounds,
     influence_colorbar,
     log_influence_colour_scale,
@@ -88,7 +90,7 @@ def animate(
     With ``metric="remaining-influence"``, it shows one graph without a request and one
     per protocol, above the figure ``influence-course``. Each peer has the colour of its
     distance to the twin, on one logarithmic scale over three decades. Only exactly 0 is
-    white, and a peer that has left is grey. The round of the request has two frames.
+    white, and a peer outside the network is grey. The request's round has two frames.
 
     With ``protocol`` or another ``metric``, it shows the figure ``unlearning`` before
     the request, in the protocol's gossip and recovery rounds, and afterwards. The
@@ -351,7 +353,8 @@ def _render_frames(
     figure: Figure, topology: Topology, trace: InfluenceTrace, rows: list[int]
 ) -> Iterator[NDArray[np.uint8]]:
     """Yield the pixels of each row of the trace, shape ``(H, W, 3)``."""
-    n, (width, height) = len(topology.members), _SIZE
+    width, height = _SIZE
+    present = trace.present()
     shares, spread = trace.shares(), trace.effective_spread()
     places, norm = (
         node_positions(topology, trace.source),
@@ -362,10 +365,14 @@ def _render_frames(
     title = trace_title(trace, "influence of peer {} on every peer", topology.labels)
     top = max(0.96 - add_title(figure, title) / height, 0.4)
     axes = figure.add_axes((0.03, 0.145, 0.94, top - 0.17))
-    bar = figure.add_axes((0.17, 0.105, 0.66, 0.018))
     key = "fraction of the influence; white: not reached"
     if topology.left:
         key += f"; {HAS_LEFT}"
+    if not present[rows].all():
+        key += f"; {NOT_JOINED}"
+    if trace.scheduled:
+        key += f"\n{FIXED_EDGES}"
+    bar = figure.add_axes((0.17, 0.105 + 0.02 * key.count("\n"), 0.66, 0.018))
     influence_colorbar(figure, bar, topology, key)
     when, where = (figure.text(x, top, "", color=GREY) for x in (MARGIN / width, 0.22))
     look: Any = {"inches": (0.94 * width, (top - 0.17) * height), "named": True}
@@ -373,6 +380,8 @@ def _render_frames(
     look["marked"] = most_affected_peers(shares[rows].mean(axis=0), trace.source, 5)
     for row in counted(rows, "animating", "frames"):
         axes.clear()
+        look["present"] = present[row]
+        n = present[row, topology.members].sum()
         draw_topology_with_influence(
             axes, topology, places, shares[row], norm, trace.source, **look
         )

@@ -34,6 +34,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
     CourseOfInfluence,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.tracing.reach_time_summary import describe_joins
 
 _MOST_TICKS = 6
 _LEAST_DECADES = 1.5
@@ -63,6 +64,7 @@ def influence_course(view: ResultsView, figure: Figure) -> None:
         f"{averaged}, and bands their range. The legend gives the remaining influence "
         "in the last round. The dashed line ends the logarithmic scale, and cuts off "
         "the bands.",
+        describe_joins(course.unasked.joined, view.topology.labels),
         *course.notes,
     )
     keep_rows(figure, course.rows)

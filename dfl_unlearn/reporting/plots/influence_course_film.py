@@ -23,6 +23,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_label,
     wrap_to_width,
 )
+from dfl_unlearn.reporting.plots.topology import FIXED_EDGES
 from dfl_unlearn.reporting.results.figure_data.influence_course import (
     CourseOfInfluence,
     Moment,
@@ -40,6 +41,7 @@ _LARGEST_GRAPH = 2.4
 _MOST_COLUMNS = 5
 _DECADES = 3
 _SMALLEST_NODE = 4.0  # points
+_ABSENT = 0.78  # the grey of a peer that is not in the network
 # The palest part of the map is left out, so that only exactly 0 looks white.
 _COLOURS = LinearSegmentedColormap.from_list("course", INFLUENCE(np.linspace(0.1, 1)))
 
@@ -121,7 +123,10 @@ class CourseFilm:
             for k in range(len(self._graphs)):
                 self._draw_graph(k, moment)
             self._now.set_xdata([moment.round] * 2)
-            self._status.set_text(f"round {moment.round}: {self._stage(moment)}")
+            status = f"round {moment.round}: {self._stage(moment)}"
+            if self._view.run.config.schedule is not None:
+                status += f" ({FIXED_EDGES})"
+            self._status.set_text(status)
             yield self._figure
 
     def _draw_graph(self, k: int, moment: Moment) -> None:
@@ -129,10 +134,13 @@ class CourseFilm:
         distances, share = self._course.at(branch, moment)
         colours = _COLOURS(self._norm(distances.clip(min=self._least)))
         colours[distances == 0] = 1.0  # white
+        for peer, joined in self._course.unasked.joined.items():
+            if moment.round < joined:
+                colours[peer, :3] = _ABSENT
         outcome, topology = view.outcomes[0], view.topology
         if moment.is_unlearned and branch is not self._course.unasked:
             topology = outcome.topology
-            colours[np.setdiff1d(np.arange(topology.n), branch.members), :3] = 0.78
+            colours[np.setdiff1d(np.arange(topology.n), branch.members), :3] = _ABSENT
         owners = outcome.request.peers
         owners = owners if len(owners) < len(view.topology.members) else ()
         self._graphs[k].clear()

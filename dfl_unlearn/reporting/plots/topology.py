@@ -45,6 +45,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_fraction_rows,
     influence_scale_floor,
+    network_note,
     whole_peer_note,
 )
 from dfl_unlearn.topology.graph import Topology
@@ -58,6 +59,8 @@ _MOST_COLUMNS = 6  # rounds, with a row per topology
 SHARE = "A peer's fraction is the influence on its model, divided by the sum over all."
 """The caption's sentence on the unit of influence."""
 HAS_LEFT = "grey: has left"
+NOT_JOINED = "grey: not yet joined"
+FIXED_EDGES = "edges: the fixed topology, not the schedule"
 
 
 @plots.register("topology")
@@ -69,7 +72,8 @@ def topology(
     The source peer is circled; it and the most affected peers are named. White peers
     have not received any message that could carry its data. The colour scale is
     logarithmic and ends at the source's initial fraction of the influence. If the graph
-    changes over time, every panel has all of its edges, not only those of that round.
+    changes over time, every panel has the edges of the fixed topology, or those after
+    the last join. A peer is grey until it joins.
 
     Args:
         view: The topology and the influence.
@@ -124,10 +128,16 @@ def draw_topologies(
     }
     key = f"fraction of the influence{whose}"
     plain = []
-    if any((shares[n][k, views[n].topology.members] == 0).any() for n, k in shown):
+    present = {name: trace.present() for name, trace in traces.items()}
+    unreached = {name: (shares[name] == 0) & present[name] for name in views}
+    if any(unreached[n][k, views[n].topology.members].any() for n, k in shown):
         plain.append("white: not reached")
     if any(each.left for each in networks):
         plain.append(HAS_LEFT)
+    if not all(present[n][k].all() for n, k in shown):
+        plain.append(NOT_JOINED)
+    if any(trace.scheduled for trace in traces.values()):
+        plain.append(FIXED_EDGES)
     if plain:
         key += "\n" + "; ".join(plain)
     above = scale_length_to_font(0.2) + text_height(notes)
@@ -147,6 +157,7 @@ def draw_topologies(
     look: Any = {"named": len(shown) == 1, "inches": grid.inches}
     for axes, (name, k), note in zip(grid.panels, shown, notes, strict=True):
         graph, trace = views[name].topology, traces[name]
+        look["present"] = present[name][k]
         draw_topology_with_influence(
             axes, graph, places[name], shares[name][k], norm, trace.source, **look
         )
@@ -171,6 +182,9 @@ def draw_topologies(
     influence_colorbar(figure, grid.bar, network, grid.key, uniform=alike)
     shown_peer = whose.replace(r"\$", "$") or " of the circled peer"
     add_caption(figure, f"The influence{shown_peer} in selected rounds. {SHARE}")
+    for name, view in views.items():
+        if change := network_note(traces[name], view.topology.labels):
+            add_caption(figure, f"{name}: {change}" if several else change)
     add_caption(figure, *dict.fromkeys(map(whole_peer_note, views.values())))
 
     def frame_rows() -> Rows:

@@ -38,7 +38,7 @@ from dfl_unlearn.simulation.folder.stale_runs import (
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers
 from dfl_unlearn.tracing.exact_influence import best_influence
-from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace, with_network_changes
 from dfl_unlearn.unlearning.contracts import Outcome, note_refutation
 
 if TYPE_CHECKING:
@@ -330,7 +330,8 @@ class ResultsView:
         """
         source = self.source_peer if request is None else request.requester
         if source not in self._trace_cache:
-            self._trace_cache[source] = self._trace(source)
+            trace = with_network_changes(self._trace(source), self.run)
+            self._trace_cache[source] = trace
         return self._trace_cache[source]
 
     def _trace(self, source: int) -> InfluenceTrace:

@@ -45,6 +45,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     influence_scale_floor,
     log_spaced_trace_rows,
     mean_influence_by_hop,
+    network_note,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
@@ -174,6 +175,10 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         log_spaced_trace_rows(trace, 2 * MOST_FRAMES),
     )
     data.append(reference_line(even, "var(--soft)", ".2p"))
+    caption = network_note(trace, view.topology.labels) or (
+        "A hop is one edge. A curve starts in the first round in which a message can "
+        "have travelled that far, and converges to 1/N as gossip mixes."
+    )
     return Chart(
         name="influence-hops",
         title=f"Influence by distance from {who}",
@@ -192,8 +197,7 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             ),
         },
         height=380,
-        caption="A hop is one edge. A curve starts in the first round in which a "
-        "message can have travelled that far, and converges to 1/N as gossip mixes.",
+        caption=caption,
     )
 
 
@@ -222,6 +226,8 @@ def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
         )
     elif is_closed_form(view.run.config, 0):
         caption = "Training was a single all-reduce, which reaches every peer."
+    elif trace.joined:
+        caption = network_note(trace, view.topology.labels)
     elif view.run.config.schedule is None:
         caption = (
             "Peers sent asynchronously. A round is one clock period, in which "

@@ -21,6 +21,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_scale_floor,
     log_spaced_trace_rows,
+    network_note,
     whole_peer_note,
 )
 from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
@@ -332,6 +333,8 @@ def _caption(view: InfluenceView, *, of_all: bool) -> str:
     )
     if departed_peers(view):
         words += "A diamond is a peer that has left the network. "
+    if change := network_note(view.influence(), view.topology.labels):
+        words += f"{change} "
     if whole_peer_note(view):
         words += "The influence is that of all data of a peer, not of the forget set. "
     if links > _MOST_LINKS:

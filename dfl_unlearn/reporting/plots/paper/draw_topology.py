@@ -183,12 +183,13 @@ def draw_topology_with_influence(
     inches: tuple[float, float],
     named: bool = False,
     marked: Sequence[int] | None = None,
+    present: NDArray[np.bool_] | None = None,
 ) -> None:
     """Draw the topology with each peer coloured by its fraction of the influence.
 
     ``places`` is ``(N, 2)``, from ``node_positions``. ``shares`` is ``(N,)``; exactly 0
-    is white, and a peer that has left is grey. ``source`` is circled. ``inches`` is the
-    panel's minimum width and height.
+    is white, and a peer that has left is grey, like one outside the mask ``present``.
+    ``source`` is circled. ``inches`` is the panel's minimum width and height.
 
     The peers in ``marked`` are named, by default the source and the most affected
     peers. So are all of up to 12 peers, and with ``named`` those of up to 64 that fit.
@@ -197,6 +198,8 @@ def draw_topology_with_influence(
     levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
     colours = INFLUENCE(levels)
     colours[list(network.left)] = to_rgba(NO_VALUE)
+    if present is not None:
+        colours[~present] = to_rgba(NO_VALUE)
     if marked is None:
         marked = most_affected_peers(shares, source, 5 if named else 3)
     draw_coloured_topology(

@@ -1,6 +1,6 @@
 """Figure data on the requester's influence: by hop, by peer, and by arrival round."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -18,9 +18,16 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, hops_from_nearest
 from dfl_unlearn.tracing.light_cone import at_most_one_hop_per_round
+from dfl_unlearn.tracing.reach_time_summary import describe_joins
 
 _MOST_CURVES = 12
 _FRONTS = {0.1: -0.08, 0.5: 0.08}  # threshold relative to 1/N -> x offset
+
+SCHEDULE_NOTE = (
+    "Training followed a schedule of graphs. Edges and hops are those of the fixed "
+    "topology, which its messages need not have followed."
+)
+"""The caption's sentences on a run with a time-varying graph."""
 
 
 class InfluenceView(Protocol):
@@ -83,11 +90,12 @@ def influence_fraction_rows(
 ) -> Iterator[dict[str, Any]]:
     """Yield every peer's fraction of the influence in the given trace rows.
 
-    A peer that has left has none, which is NaN.
+    A peer that has left, or has not joined yet, has none, which is NaN.
     """
     trace = view.influence()
     shares = trace.shares()
     shares[:, list(view.topology.left)] = np.nan
+    shares[~trace.present()] = np.nan
     for row in rows:
         for peer, name in enumerate(view.topology.labels):
             yield {
@@ -109,12 +117,22 @@ def whole_peer_note(view: InfluenceView) -> str:
     return "This is the influence of all data of that peer, not of the forget set."
 
 
+def network_note(trace: InfluenceTrace, labels: Sequence[str]) -> str:
+    """Return a caption's sentences if the graph changed during training, or ""."""
+    if trace.scheduled:
+        return SCHEDULE_NOTE
+    if not trace.joined:
+        return ""
+    joins = describe_joins(trace.joined, labels)
+    return f"{joins} Edges, hops and the uniform share are those of the final graph."
+
+
 def mean_influence_by_hop(trace: InfluenceTrace) -> tuple[Series, ...]:
     """Return the mean fraction per peer by round, one curve per hop distance."""
     lowest = influence_scale_floor(len(trace.hops)) / 10
-    return means_by_hop_distance(
-        trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest
-    )
+    means = trace.by_hop()
+    hops = np.arange(means.shape[1])
+    return means_by_hop_distance(trace.rounds, means, hops, _MOST_CURVES, lowest)
 
 
 def remaining_metric_of(view: ResultsView) -> str | None:
@@ -162,11 +180,18 @@ def arrival_rounds(
         places = trace.hops[peers].astype(np.float64) + shift
         fronts.append((peers, Series(name, places, rounds[peers])))
     hops = np.arange(trace.hops.max() + 1)
-    cone = Series("earliest possible", hops, np.maximum(hops, 1.0))
+    start = trace.joined.get(trace.source, 0)
+    cone = Series("earliest possible", hops, start + np.maximum(hops, 1.0))
+    # A peer that joins copies its neighbours' models, and this hop takes no round.
+    has_shortcut = any(
+        start < joined < start + trace.hops[peer]
+        for peer, joined in trace.joined.items()
+    )
+    is_bound = at_most_one_hop_per_round(view.run.config) and not has_shortcut
     latest = max(front.y.max(initial=cone.y[-1]) for _, front in fronts)
     return ArrivalRounds(
         fronts=tuple(fronts),
-        cone=cone if at_most_one_hop_per_round(view.run.config) else None,
+        cone=cone if is_bound else None,
         log_range=(0.8, 1.6 * latest),
     )
 

@@ -1,7 +1,7 @@
 """Figure data on the course of influence, without a request and after each protocol."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +19,7 @@ from dfl_unlearn.evaluation.twin.course import influence_courses
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
+from dfl_unlearn.tracing.influence_trace import join_rounds, presence
 from dfl_unlearn.unlearning.contracts import note_refutation
 
 UNASKED = "no request"
@@ -37,6 +38,7 @@ class Branch:
 
     ``members`` are the peers that tables average, and ``unasked`` is their mean in
     these rounds without a request, shape ``(K,)``. That branch itself has no ``style``.
+    A peer counts from the round after which it ``joined``.
     """
 
     name: str
@@ -46,17 +48,19 @@ class Branch:
     distances: Floats
     members: Integers
     unasked: Floats
+    joined: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def mean(self) -> Floats:
         """The mean distance in each round."""
-        return np.asarray(self.distances[:, self.members].mean(axis=1))
+        counted = _of_present(self.distances, self.rounds, self.members, self.joined)
+        return np.asarray(counted.mean(axis=1).filled(np.nan))
 
     @property
     def extremes(self) -> tuple[Floats, Floats]:
         """The least and the greatest distance in each round."""
-        counted = self.distances[:, self.members]
-        return counted.min(axis=1), counted.max(axis=1)
+        counted = _of_present(self.distances, self.rounds, self.members, self.joined)
+        return counted.min(axis=1).filled(np.nan), counted.max(axis=1).filled(np.nan)
 
     @property
     def shares(self) -> Floats:
@@ -86,7 +90,10 @@ class CourseOfInfluence:
         courses = influence_courses(view.outcomes)
         first, plain = view.outcomes[0], courses[0].without_request
         members, arrival = first.members, courses[0].arrival
-        rounds, unasked = np.arange(len(plain)), plain[:, members].mean(axis=1)
+        rounds = np.arange(len(plain))
+        joined = join_rounds(view.run)
+        counted = _of_present(plain, rounds, members, joined)
+        unasked = counted.mean(axis=1).filled(np.nan)
         for outcome, course in zip(view.outcomes, courses, strict=True):
             left = float(course.after_request[-1, members].mean())
             if reason := refutation(outcome.certificate, {PARAMETER_DISTANCE: left}):
@@ -117,6 +124,7 @@ class CourseOfInfluence:
                 distances=plain[1:],
                 members=members,
                 unasked=unasked[1:],
+                joined=joined,
             ),
             protocols=protocols,
             notes=tuple(_notes(view, protocols)),
@@ -167,6 +175,14 @@ class CourseOfInfluence:
                     "greatest": greatest,
                     "share": share,
                 }
+
+
+def _of_present(
+    distances: Floats, rounds: Integers, members: Integers, joined: Mapping[int, int]
+) -> "np.ma.MaskedArray[Any, Any]":
+    """Return the members' distances, masked in the rounds before they joined."""
+    present = presence(joined, rounds, distances.shape[1])
+    return np.ma.array(distances, mask=~present)[:, members]
 
 
 def _growing_steps(last: int, most: int) -> list[int]:

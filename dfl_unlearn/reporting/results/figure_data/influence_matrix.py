@@ -13,7 +13,11 @@ from dfl_unlearn.tracing.exact_influence import (
     best_influence,
     mixing_power_traces,
 )
-from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import (
+    InfluenceMode,
+    InfluenceTrace,
+    with_network_changes,
+)
 
 _MOST_REPLAYED = 500  # total rounds; each source needs its own replay
 
@@ -53,7 +57,7 @@ def pairwise_influence(
         shares.append(trace.shares()[np.searchsorted(trace.rounds, rounds)])
         arrival.append(first_arrival_rounds(trace))
         if each is not None:
-            each(trace)
+            each(with_network_changes(trace, run))
     return PairwiseInfluence(
         mode=trace.mode, shares=np.stack(shares, axis=1), arrival=np.stack(arrival)
     )
