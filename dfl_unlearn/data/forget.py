@@ -123,6 +123,9 @@ class ForgetRequest:
             again up to it, the protocol is applied, and the remaining rounds follow on
             the retain set. Such an outcome cannot be continued or committed.
         by_index: Whether its numbers are known to be indices, and not names.
+        owner_name: The owner's name in the data, if ``backdoored`` or ``mislabelled``
+            made the request. Training puts named peers in the order of the graph, so
+            ``resolve`` finds the owner by this name.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest
@@ -151,6 +154,7 @@ class ForgetRequest:
     any_owner: bool = False
     round: int | None = None
     by_index: bool = field(default=False, compare=False, metadata={"derived": True})
+    owner_name: str = field(default="", compare=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Validate everything that does not depend on the data."""
@@ -793,6 +797,8 @@ class ForgetRequest:
         Raises:
             InvalidForgetSetError: If an id or the label is not in the data.
         """
+        if self.owner_name:
+            return self._with_owner_in(data.peer_names or ())
         if self.label is not None:
             return replace(
                 self, class_id=class_with_label(data, self.label), label=None
@@ -836,7 +842,7 @@ class ForgetRequest:
             InvalidForgetSetError: If the forget set is empty or includes unknown or
                 already forgotten samples, or the retain set would be empty.
         """
-        if self.ids or self.label is not None:
+        if self.ids or self.owner_name or self.label is not None:
             return self.looked_up(data).resolve(data)
         if self.is_nothing and self.test_items:
             raise InvalidForgetSetError(
@@ -997,6 +1003,13 @@ class ForgetRequest:
             )
         return self
 
+    def _with_owner_in(self, names: Sequence[str]) -> "ForgetRequest":
+        """Return the request with the index that ``owner_name`` has among ``names``."""
+        peers = self.peers
+        if names.count(self.owner_name) == 1:
+            peers = (names.index(self.owner_name),)
+        return replace(self, peers=peers, owner_name="")
+
     def _reject_named_owners(self) -> None:
         """Reject owners given by name, which the data cannot resolve."""
         if self.names:
@@ -1112,8 +1125,14 @@ def local_indices(
 
 def _check_owner(peer: object) -> None:
     """Reject an owner that is neither an index nor a name."""
+    remedy = "or give the name of its vertex as a string"
+    if isinstance(peer, list | tuple | set):
+        remedy = (
+            "for several peers use ForgetRequest.whole_peers, or give unlearn one "
+            "request for each and coalesce=True"
+        )
     if not isinstance(peer, str):
-        validate.integer(peer=peer, why="or give the name of its vertex as a string")
+        validate.integer(peer=peer, why=remedy)
 
 
 def _normalize_owner(peer: int | str) -> Any:

@@ -84,7 +84,8 @@ def mislabelled(
     index = torch.from_numpy(at)
     shift = torch.from_numpy(shifts[list(request.items[0])])
     labels[index] = (labels[index] + shift) % data.num_classes
-    return _with_poisoned_store(data, data.store.inputs, labels, "mislabelled"), request
+    poisoned = _with_poisoned_store(data, data.store.inputs, labels, "mislabelled")
+    return poisoned, _with_owner_name(request, data)
 
 
 def backdoored(
@@ -190,7 +191,15 @@ def backdoored(
     backdoor = Backdoor(trigger=trigger, target=target, poisoned=planted)
     if data.backdoor is not None:
         backdoor = data.backdoor.followed_by(backdoor)
-    return replace(poisoned, backdoor=backdoor, recipe=recipe), request
+    poisoned = replace(poisoned, backdoor=backdoor, recipe=recipe)
+    return poisoned, _with_owner_name(request, data)
+
+
+def _with_owner_name(request: ForgetRequest, data: "PeerData") -> ForgetRequest:
+    """Return a request that still finds its owner after the peers are reordered."""
+    if data.peer_names is None:
+        return request
+    return replace(request, owner_name=data.peer_names[request.requester])
 
 
 def _draw_poison_indices(
@@ -244,6 +253,10 @@ def _peer_to_poison(data: "PeerData", peer: int | None) -> int:
             "the peer to poison"
         )
     peer = 0 if peer is None else peer
+    position = "give its position among the graph's nodes, counted from 0"
+    if data.peer_names is not None:
+        position = "for a name, pass data.peer_names.index(name)"
+    validate.integer(peer=peer, why=position)
     data.check_peer(peer)
     return peer
 

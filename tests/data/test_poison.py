@@ -1,9 +1,11 @@
 """Poisoned rows: exactly the named ones change, and the data says so."""
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
 
+import dfl_unlearn as dfl
 from dfl_unlearn.data.backdoor_trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.frozen_features import random_features
@@ -144,3 +146,49 @@ def test_rows_that_are_forgotten_already_are_not_poisoned(digits):
         backdoored(rest, trigger=Trigger(), target=0, fraction=0.2, peer=0),
     ):
         assert not set(request.items[0]) & set(gone.resolve(digits).items[0])
+
+
+def named_peers(digits):
+    sizes = {"bern": 90, "kyiv": 70, "oslo": 40, "riga": 60}
+    peers = {
+        name: (digits.local(i).inputs[:size], digits.local(i).labels[:size])
+        for i, (name, size) in enumerate(sizes.items())
+    }
+    return PeerData.from_tensors(peers, test=(digits.test.inputs, digits.test.labels))
+
+
+@pytest.mark.parametrize("poison", [backdoored, mislabelled])
+def test_a_request_follows_its_owner_into_the_order_of_the_graph(digits, poison):
+    clean = named_peers(digits)
+    options = {"trigger": Trigger(size=2), "target": 0} if poison is backdoored else {}
+    data, request = poison(clean, peer=2, fraction=0.3, **options)
+    assert request.peers == (2,)
+    graph = nx.path_graph(["riga", "oslo", "bern", "kyiv"])
+    run = dfl.simulate(graph, data, "logistic", rounds=2)
+    original = clean.arranged(list(graph))
+    changed = (run.data.store.labels != original.store.labels).numpy()
+    assert changed.sum() == 12
+    np.testing.assert_array_equal(request.mask(run.data), changed)
+    outcome = dfl.unlearn(run, request, "retrain")
+    assert outcome.request.peers == (1,)
+    np.testing.assert_array_equal(outcome.as_run().data.keep, ~changed)
+
+
+@pytest.mark.long
+def test_a_study_forgets_the_poisoned_samples_in_the_order_of_each_graph(digits):
+    data, request = backdoored(
+        named_peers(digits), peer=2, fraction=0.3, trigger=Trigger(size=2), target=0
+    )
+    graphs = [nx.path_graph(["riga", "oslo", "bern", "kyiv"]), "ring"]
+    study = dfl.benchmark(graphs, data, request=request, protocols="retrain", rounds=20)
+    # Retrained models never give a poisoned image its false label, unlike clean ones.
+    retrained = study.to_frame().query("method == 'retrain'")
+    assert retrained["forget-accuracy"].tolist() == [0, 0]
+    assert "12 samples of peer oslo" in str(study)
+
+
+def test_a_name_in_place_of_the_poisoned_peer_gets_a_remedy(digits):
+    with pytest.raises(TypeError, match=r"pass data\.peer_names\.index"):
+        mislabelled(named_peers(digits), peer="oslo", fraction=0.3)
+    with pytest.raises(TypeError, match="position among the graph's nodes"):
+        mislabelled(digits, peer="oslo", fraction=0.3)
