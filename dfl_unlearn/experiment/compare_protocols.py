@@ -328,7 +328,8 @@ def compare(
     if len(asked) != 1:
         raise InvalidArgumentError(
             f"request: must be one, got {len(asked)}; for a forget set that spans "
-            "peers use ForgetRequest.records(ids), or coalesce(requests, run.data) "
+            "peers use ForgetRequest.whole_peers(peers), ForgetRequest.records(ids), "
+            "or coalesce([one.numbered(run.topology) for one in requests], run.data) "
             "from dfl_unlearn.data.merge_requests; otherwise call compare for each"
         )
     more = (metrics,) if isinstance(metrics, str) else tuple(metrics)

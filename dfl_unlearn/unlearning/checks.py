@@ -123,7 +123,10 @@ def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> 
     if kinds is not None and request.kind not in kinds:
         remedy = "use retrain"
         if request.coalesced and not request.is_records:
-            remedy = "it cannot coalesce these requests, send them one after the other"
+            remedy = (
+                "it cannot coalesce these requests, so send those of a supported kind "
+                "one after the other, or use retrain"
+            )
         elif why_not := optional_method(protocol, "why_not"):
             remedy = why_not(request.kind)
         raise UnsupportedRequestError(

@@ -10,6 +10,7 @@ service that accepts untrusted requests should enable it.
 from dataclasses import dataclass, replace
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -70,8 +71,9 @@ class Screening:
             held = int(run.data.retained[owner]) + before
             if held and (now + before) / held > worst:
                 worst = (now + before) / held
+                peer = format_peer(run.topology.labels, owner)
                 words = (
-                    f"{worst:.0%} of peer {owner}'s samples within {self.window} "
+                    f"{worst:.0%} of {peer}'s samples within {self.window} "
                     f"rounds ({now} now and {before} before, of {held})"
                 )
         return words
@@ -137,16 +139,19 @@ class Screening:
 def add_screening_advice(outcome: Outcome) -> Outcome:
     """Add a note if the default screening would have rejected an unscreened request.
 
-    Only the fraction of samples is checked, which is free. A request for an entire peer
+    Only the fraction of samples is checked, which is free. A request for entire peers
     gets no note, since it always asks for all samples. Neither do one or two samples,
-    or an outcome that changes no model.
+    an outcome that changes no model, or an exact one, which has no error that could
+    grow with the request.
 
     Returns:
         The outcome, with the note if one applies.
     """
-    excess = Screening().describe_excess(outcome.run, outcome.request)
-    is_small = outcome.request.size(outcome.run.data) <= 2
-    if not excess or is_small or outcome.request.kind == "peer":
+    request = outcome.request
+    if request.kind == "peer" or request.is_whole_peers or outcome.guarantee.is_exact:
+        return outcome
+    excess = Screening().describe_excess(outcome.run, request)
+    if not excess or request.size(outcome.run.data) <= 2:
         return outcome
     if outcome.state.params.equal(outcome.run.state.params) and not outcome.personal:
         return outcome

@@ -1,5 +1,7 @@
 """Limits: notes by default, refusals and holds where they are passed."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from networks import blobs, full_batch, r4_data, r4_request, ridge
@@ -60,6 +62,18 @@ def test_by_default_a_large_request_is_carried_out_with_a_note(run):
         "within 100 rounds (3 now and 0 before, of 20)",
     )
     assert unlearn(run, SMALL, "newton-fisher").notes == ()
+
+
+def test_exact_results_and_several_whole_peers_get_no_advice(run):
+    assert unlearn(run, LARGE, "retrain").notes == ()
+    notes = unlearn(run, ForgetRequest.whole_peers([1, 3]), "newton-fisher").notes
+    assert not any("is large" in note for note in notes)
+
+
+def test_the_advice_names_the_owner(run):
+    topology = replace(run.topology, labels=("oslo", "bern", "rome", "kyiv"))
+    excess = Screening().describe_excess(replace(run, topology=topology), LARGE)
+    assert excess.startswith("15% of peer 1 (bern)'s samples")
 
 
 def test_a_passed_limit_refuses_before_anything_is_computed(run, monkeypatch):

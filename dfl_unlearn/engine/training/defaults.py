@@ -184,12 +184,28 @@ def has_default_steps(
     keywords = {name: getattr(config.local, name) for name in LOCAL_KEYWORDS}
     if config.local == LocalSteps():  # a config that has left them unset
         keywords = {}
-    with suppress(DflUnlearnError):
-        default = converging(
-            data, model, rounds=config.rounds, trainer=config.trainer, **keywords
-        )
-        return default.local == config.local
+    for rounds in _possibly_planned_rounds(config):
+        with suppress(DflUnlearnError):
+            default = converging(
+                data, model, rounds=rounds, trainer=config.trainer, **keywords
+            )
+            if default.local == config.local:
+                return True
     return False
+
+
+def _possibly_planned_rounds(config: SimulationConfig) -> list[int]:
+    """Return the rounds for which default steps may have been chosen.
+
+    A run that has trained further keeps the decay of its first, shorter plan.
+    """
+    if not config.local.lr_steps:
+        return [config.rounds]
+    # The last stage starts in round ceil(share * planned), so at most two plans fit.
+    start, _ = config.local.lr_steps[-1]
+    share, _ = FALL[-1]
+    longest = round(start / share)
+    return [config.rounds, *range(max(1, longest - 2), min(longest + 1, config.rounds))]
 
 
 def _private_defaults(

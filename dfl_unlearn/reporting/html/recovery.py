@@ -28,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     RETAINED_CLASSES,
     ROUND_ZERO,
+    SUBSAMPLED,
     RecoveryLine,
     RecoveryPanel,
     metric_titles,
@@ -45,7 +46,7 @@ def recovery_section(measured: Sequence[RecoveryPanel]) -> Html:
     every, each = panels_in_rows(measured)
     panels = every[: each * _MOST_SETTINGS]
     seeds = [line.seeds for panel in panels for line in panel.lines]
-    words = f"{ROUND_ZERO} Large test sets and networks are subsampled. "
+    words = f"{ROUND_ZERO} {SUBSAMPLED} "
     if any(panel.omits_classes for panel in panels):
         words += f"{RETAINED_CLASSES} "
     if max(seeds) > 1:

@@ -28,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_g
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     RETAINED_CLASSES,
     ROUND_ZERO,
+    SUBSAMPLED,
     RecoveryPanel,
     metric_titles,
     panels_in_rows,
@@ -97,7 +98,7 @@ def draw_recovery(
     seeds = [line.seeds for panel in shown for line in panel.lines]
     spread = [spread_key(seeds)] if max(seeds) > 1 else []
     legend_below(figure, [*keys.values(), *spread])
-    add_caption(figure, f"Scores after each recovery round. {ROUND_ZERO}")
+    add_caption(figure, "Scores after each recovery round.", ROUND_ZERO, SUBSAMPLED)
     if any(panel.omits_classes for panel in shown):
         add_caption(figure, RETAINED_CLASSES)
     keep_rows(figure, lambda: recovery_rows(shown))

@@ -208,3 +208,11 @@ def test_the_report_of_a_second_request_says_what_cannot_be_traced(run):
     page = report_page(unlearn(run, requests, FineTune(rounds=1)))
     assert "peer 3 cannot be traced" in page
     assert "Forgetting at each peer" in page
+
+
+def test_captions_admit_subsampling_and_end_every_note(run):
+    request = ForgetRequest.samples(1, fraction=0.2)
+    result = compare(run, request, ["fed-eraser", "fine-tune"])
+    assert "subset of the samples" in plot(result, "recovery").caption
+    assert re.search(r"got kind 'samples'; [^.]*\.", plot(result, "comparison").caption)
+    assert plot(result, "comparison").caption.endswith(".")

@@ -1,11 +1,13 @@
 """One function selects the notes of every table, by their kinds."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.engine.training.defaults import has_default_steps
 from dfl_unlearn.reporting.results.case_notes import (
     CaseNote,
     notes_from_json,
@@ -127,6 +129,16 @@ def test_unconverged_training_gets_a_remedy_that_it_does_not_use(is_default):
     (note,) = (note for note in result.notes if note.kind == "unconverged")
     assert ("converge = true" in note) != is_default
     assert ("more than 6 rounds" in note) == is_default
+
+
+@pytest.mark.parametrize("planned", [1, 6, 7, 20, 60, 333, 1000])
+def test_default_training_is_recognized_after_further_rounds(planned):
+    data = dfl.PeerData.load("digits", 3)
+    run = dfl.simulate("ring", data, "logistic", rounds=1)
+    longer = replace(dfl.converging(data, run.model, rounds=planned), rounds=1500)
+    assert has_default_steps(longer, data, run.model)
+    other = replace(longer, local=replace(longer.local, steps=77))
+    assert not has_default_steps(other, data, run.model)
 
 
 @pytest.mark.long

@@ -233,8 +233,14 @@ def keep_rows(figure: Figure, rows: Callable[[], Rows]) -> None:
 def add_caption(figure: Figure, *sentences: str) -> None:
     """Add sentences to a figure's ``caption``, which is not drawn."""
     if isinstance(figure, PaperFigure):
-        caption = " ".join(filter(None, (figure.caption, *sentences)))
+        added = map(_with_full_stop, filter(None, sentences))
+        caption = " ".join(filter(None, (figure.caption, *added)))
         figure.caption = with_method_names(caption)
+
+
+def _with_full_stop(sentence: str) -> str:
+    """End a sentence that has no full stop, such as a protocol's refusal."""
+    return sentence if sentence.rstrip().endswith((".", "?", "!")) else f"{sentence}."
 
 
 def requested_size_and_font(figure: Figure) -> FigureSpec:

@@ -30,6 +30,10 @@ ROUND_ZERO = (
     "Round 0 is directly after the unlearning step; a protocol without recovery rounds "
     "is a dotted line."
 )
+SUBSAMPLED = (
+    "The curves may use a subset of the samples and peers, so their last points can "
+    "differ from the scores in a table."
+)
 RETAINED_CLASSES = (
     "The retained-class accuracy is the test accuracy without the forgotten classes."
 )
