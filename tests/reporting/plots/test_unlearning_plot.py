@@ -216,3 +216,13 @@ def test_captions_admit_subsampling_and_end_every_note(run):
     assert "subset of the samples" in plot(result, "recovery").caption
     assert re.search(r"got kind 'samples'; [^.]*\.", plot(result, "comparison").caption)
     assert plot(result, "comparison").caption.endswith(".")
+
+
+def test_a_server_is_drawn_with_one_link_to_each_peer(run):
+    served = simulate("server", run.data, "logistic", rounds=2)
+    figure = plot(compare(served, PEER, ["retrain"]), "unlearning")
+    lines, dots, *_ = figure.axes[0].collections
+    ends = np.array(lines.get_segments())
+    at_peer = np.isclose(ends[:, :, None], dots.get_offsets()).all(axis=-1)
+    assert at_peer.sum(axis=(0, 1)).tolist() == [1] * 5
+    assert at_peer.sum(axis=(1, 2)).max() == 1  # no line joins two peers

@@ -14,6 +14,7 @@ from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
+    edge_count,
     edge_segments,
     node_positions,
 )
@@ -206,7 +207,7 @@ def coloured_network(
     exact = node_positions(network, source)
     places, segments = exact.round(4), edge_segments(network, exact).round(4)
     traces: list[dict[str, Any]] = []
-    if len(network.edges) <= _MOST_LINKS:
+    if edge_count(network) <= _MOST_LINKS:
         lines = np.full((len(segments), 3, 2), np.nan)
         lines[:, :2] = segments
         flat = lines.reshape(-1, 2).astype(object)
@@ -308,7 +309,7 @@ def _alt_text(view: InfluenceView, trace: InfluenceTrace) -> str:
     first = int((spread > 0).argmax())
     reached = np.isfinite(front)
     words = (
-        f"A network of {n} peers and {len(network.edges):,} edges. The influence of "
+        f"A network of {n} peers and {edge_count(network):,} edges. The influence of "
         f"{view.called(trace.source)} was spread over {spread[first]:.1f} peers after "
         f"round {trace.rounds[first]} and over {spread[-1]:.1f} after round "
         f"{trace.rounds[-1]}. "
@@ -326,7 +327,7 @@ def _alt_text(view: InfluenceView, trace: InfluenceTrace) -> str:
 
 
 def _caption(view: InfluenceView, *, of_all: bool) -> str:
-    n, links = view.topology.n, len(view.topology.edges)
+    n, links = view.topology.n, edge_count(view.topology)
     words = (
         "The selected peer is circled. Unfilled peers have not received any message "
         "that could carry its data; the scale is logarithmic. "

@@ -13,6 +13,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import INK
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
+    edge_count,
     edge_segments,
     is_dark,
     node_positions,
@@ -108,7 +109,7 @@ def _network(
     nearest = KDTree(centres).query(centres, [2], distance_upper_bound=200)[0]
     radius = int(max(0.42 * np.median(nearest.clip(max=200)), 12))
     shapes = []
-    if len(panel.topology.edges) <= _MOST_EDGES:
+    if edge_count(panel.topology) <= _MOST_EDGES:
         lines = (edge_segments(panel.topology, places) * _TO_SVG).reshape(-1, 4)
         path = "".join("M{:.0f} {:.0f}L{:.0f} {:.0f}".format(*line) for line in lines)
         shapes.append(h.tag("path", d=path))

@@ -36,6 +36,7 @@ _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
 _ARROW = 0.06  # length of an arrowhead, for positions in [-1, 1]
 _ARROW_TIP = 0.62  # of the way from the sender to the receiver
+_SERVER = 0.09  # half the side of a server's square
 _TINY = 4.5  # points; smaller labels are omitted
 _LEADERS = (0, 5, 10, 16, 23, 31, 40, 52, 66)  # points from node to name
 _LAYOUTS: WeakKeyDictionary[Topology, NDArray[np.float64]] = WeakKeyDictionary()
@@ -110,6 +111,8 @@ def edge_segments(
     network: Topology, places: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     """Return the lines ``(K, 2, 2)`` of the edges, with arrowheads if directed."""
+    if network.server:
+        return _server_segments(places[network.members])
     lines = _edge_lines(network, places)
     if not network.directed:
         return lines
@@ -121,6 +124,23 @@ def edge_segments(
     across = along[:, ::-1] * (0.5, -0.5)
     barbs = [np.stack([tips - along + x, tips], axis=1) for x in (across, -across)]
     return np.concatenate([lines, *barbs])
+
+
+def edge_count(network: Topology) -> int:
+    """Return the number of edges in a drawing; a server has one to each peer."""
+    return len(network.members) if network.server else len(network.edges)
+
+
+def _server_segments(places: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the lines of a square amid the peers, and one from it to each peer."""
+    centre = places.mean(axis=0)
+    offsets = places - centre
+    # A line leaves the square where its larger coordinate reaches half the side.
+    reach = np.abs(offsets).max(axis=1, keepdims=True).clip(min=_SERVER)
+    links = np.stack([centre + _SERVER * offsets / reach, places], axis=1)
+    corners = centre + _SERVER * np.array([(1, 1), (1, -1), (-1, -1), (-1, 1)])
+    sides = np.stack([corners, np.roll(corners, 1, axis=0)], axis=1)
+    return np.concatenate([links, sides])
 
 
 def _edge_lines(network: Topology, places: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -238,7 +258,7 @@ def draw_coloured_topology(
     Nodes are at least ``smallest`` points wide. Where they overlap, the one with the
     highest ``priority`` is on top, by default the darkest.
     """
-    n, edges, half = network.n, network.edges, 36 * np.array(inches)
+    n, half = network.n, 36 * np.array(inches)
     numbers, labels = _inner_and_outer_texts(network.labels)
     largest = scale_length_to_font(19 if named else 14)
     dot = float(np.clip(np.sqrt(1.1 * half.prod() / n), 2, largest))
@@ -255,7 +275,7 @@ def draw_coloured_topology(
     dot = min(dot, float(usual))
     sizes = np.minimum(room, max(dot, 3)).clip(min=smallest)
     dot = float(sizes.max())
-    thin = float(np.clip(7 * dot / max(len(edges), 1), 0.2, 1.0))
+    thin = float(np.clip(7 * dot / max(edge_count(network), 1), 0.2, 1.0))
     lines = LineCollection(list(segments), colors="#aab1bb", linewidths=thin)
     axes.add_collection(lines).set_zorder(1)
     x, y = places.T
