@@ -59,11 +59,11 @@ def overrides(**values: Any) -> tuple[str, ...]:
     return tuple(f"{key}={json.dumps(value)}" for key, value in values.items())
 
 
-MNIST = ('data=["mnist"]', 'places=["one model"]')
+MNIST = overrides(data=["mnist"], places=["one model"], seeds=[310, 311, 312, 313, 314])
 MANIF = '"manif-smc, input","manif-centroid","fine-tune","salun","scrub"'
 MANIF_ON_MNIST = (
-    f'methods=["manif-smc",{MANIF},"l1-sparse","sfron","sfron + dual",'
-    '"boundary-shrink"]'
+    f'methods=["manif-smc","manif-smc, fixed margin",{MANIF},"l1-sparse","sfron",'
+    '"sfron + dual","boundary-shrink"]'
 )
 DUAL_PAIRS = [
     base + variant
@@ -111,7 +111,7 @@ JOBS = (
         "compare_methods_manif",
         "table.csv",
         script="compare_methods.py",
-        calls=((*MNIST, MANIF_ON_MNIST, "seeds=[300,301,302]", "extra_metrics=false"),),
+        calls=((*MNIST, MANIF_ON_MNIST, "extra_metrics=false"),),
         small=TWO_FORGET_SETS,
         whole=COMPARED,
     ),

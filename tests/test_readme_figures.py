@@ -301,6 +301,49 @@ def test_the_verdict_on_lune_is_that_of_the_committed_table():
     assert_rounded(table_rows(PAPERS, "memory (GB)"), measured)
 
 
+def test_the_verdict_on_rewinding_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "rewind_rivals.csv").query("method != 'retrain'")
+    measured = table[["gap", "prediction-js", "to-retrain"]] * [100, 1, 100]
+    assert_rounded(table_rows(PAPERS, "Jensen-Shannon divergence"), measured)
+
+
+def test_the_verdict_on_a_walks_convergence_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "walks_convergence.csv")
+    ends = table[table.hops.isin([100, 6400])]
+    measured = pd.concat(
+        [
+            ends[ends.model == model].pivot_table(column, "protocol", "hops")
+            for model, column in [("logistic", "excess_loss"), ("mlp", "gradient_norm")]
+        ],
+        axis=1,
+    )
+    assert_rounded(table_rows(PAPERS, "excess loss, 100 hops"), measured)
+
+
+def test_the_observation_behind_manif_smc_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "manif_observation.csv").query("setting == 'class'")
+    assert states(PAPERS, *span(table.agreement, 0))
+    assert states(PAPERS, *span(table.agreement - table.chance, 0))
+
+
+@pytest.mark.parametrize(
+    ("name", "method", "values"),
+    [
+        ("rewind_rivals", "method", ["value"]),
+        ("lm_lune", "case", ["learning_rate"]),
+        ("image_generation", "protocol", ["retain_rate", "strength"]),
+    ],
+)
+def test_rivals_have_equally_many_trials_and_choices_inside_them(name, method, values):
+    by_method = pd.read_csv(EXPECTED / f"{name}_tuning.csv").groupby(method)
+    assert by_method.size().nunique() == 1
+    for _, trials in by_method:
+        for column in values:  # each is searched with the earlier ones at their best
+            (best,) = trials[trials.chosen][column].unique()
+            assert trials[column].min() < best < trials[column].max()
+            trials = trials[trials[column] == best]
+
+
 def test_the_verdict_on_a_single_image_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "vlm_siu_smolvlm.csv").groupby("variant", sort=False)
     measured = table[["dogs", "rephrased", "others"]].mean()
