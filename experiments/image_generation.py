@@ -1,6 +1,6 @@
 """Peers learn to draw digits and unlearn one. Does a second optimizer help?
 
-    python experiments/image_generation.py                  # 25 minutes; needs MNIST
+    python experiments/image_generation.py                  # 10 minutes; needs MNIST
     python experiments/image_generation.py --preset quick   # seconds, on digits
 
 Zhong, Luo and Liu (2025) unlearn a class of a diffusion model by SFRon, with one Adam

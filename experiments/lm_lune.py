@@ -1,6 +1,6 @@
 """LUNE on a pretrained model: against full fine-tuning, and at one peer of a ring.
 
-    python experiments/lm_lune.py                  # 25 minutes, 7 GB
+    python experiments/lm_lune.py                  # 15 minutes, 7 GB
     python experiments/lm_lune.py --preset quick   # seconds, on an untrained model
     python experiments/lm_lune.py model=my-folder
 

@@ -112,9 +112,9 @@ def tuned_rivals(settings: Settings) -> tuple[dict[str, Method], pd.DataFrame]:
         if not is_inside(scores):
             print(f"{name}: the best value ends its grid; give more trials")
         chosen[name] = tuning.tuned(method, best)
-        for value, (unsafe, gap) in sorted(scores.items()):
-            trial = {"method": name, "value": value, "gap": gap, "safe": not unsafe}
-            rows.append(trial | {"chosen": value == best})
+        for one in sorted(trials, key=lambda one: one.value):
+            trial = {"method": name, "value": one.value, "gap": tuning.gap_of(one.off)}
+            rows.append(trial | {"safe": one.safe, "chosen": one.value == best})
     return chosen, pd.DataFrame(rows)
 
 

@@ -142,19 +142,23 @@ class Settings:
 class Try:
     """Deviations of one method with one value, shape ``(seeds, metrics)``.
 
-    Those of a value that is not ``safe`` come from the safety seeds.
+    Those of a value that is not ``safe`` come from the safety seeds. ``strength`` is
+    the value on the scale of the search, where larger is more drastic.
     """
 
     setting: str
     name: str
     value: float
+    strength: float
     off: NDArray[np.float64]
-    safe: bool = True
+    safe: bool
 
     @property
     def score(self) -> tuple[bool, float]:
-        """The key that sorts safe values first, and then by their gap."""
-        return not self.safe, gap_of(self.off)
+        """The key that sorts safe values first, by their gap, and then gentle ones."""
+        if self.safe:
+            return False, gap_of(self.off)
+        return True, self.strength
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -344,9 +348,16 @@ def searched(
             off = measured(deviations, scaled)
         if off is None:
             return True, math.inf
-        value = mirrored(scaled)
-        found.append(Try(setting=setting, name=name, value=value, off=off, safe=safe))
-        return found[-1].score
+        one = Try(
+            setting=setting,
+            name=name,
+            value=mirrored(scaled),
+            strength=scaled,
+            off=off,
+            safe=safe,
+        )
+        found.append(one)
+        return one.score
 
     grid = [mirrored(value) for value in grid_of(method, settings.network)]
     search(score, grid, settings.trials)

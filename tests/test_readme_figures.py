@@ -296,8 +296,9 @@ def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
 
 def test_the_verdict_on_lune_is_that_of_the_committed_table():
     means = pd.read_csv(EXPECTED / "lm_lune.csv").groupby("case").mean()
-    cases = ["before", "full 1e-4", "lune 4e-4", "lune + retain"]
-    measured = means.loc[cases, ["same", "other_capitals", "peak_gb", "cpu_s"]]
+    cases = ["before", "full", "lune", "lune + retain"]
+    known = ["same", "rephrased", "other_capitals", "world"]
+    measured = means.loc[cases, [*known, "peak_gb", "cpu_s"]]
     assert_rounded(table_rows(PAPERS, "memory (GB)"), measured)
 
 

@@ -37,25 +37,34 @@ def run(module, **changes):
 
 
 @pytest.mark.parametrize("source", SOURCES)
-def test_lune_forgets_in_less_memory_and_the_retain_term_limits_damage(source, script):
+def test_lune_forgets_as_locally_as_full_fine_tuning_in_less_memory(source, script):
+    cases = ("before", "lune", "full")
     if source == "committed":
         table = committed("lm_lune")
     else:
-        cases = ("before", "lune 4e-4", "lune + retain", "full 2e-5")
         table = run(script("lm_lune"), cases=cases)["table"]
-    before, lune, full, retaining = (
-        table[table["case"].str.startswith(name)]
-        for name in ("before", "lune", "full", "lune + retain")
-    )
-    assert before["same"].tolist() == [4]
-    assert before["rephrased"].item() >= 10
+    before, lune, full = (table[table["case"] == name] for name in cases)
+    assert before["same"].tolist() == [4, 4, 4]
     assert lune["same"].max() == full["same"].max() == 0
-    assert lune["rephrased"].max() <= 1
-    assert retaining["other_capitals"].min() >= 12
+    assert lune["rephrased"].sum() <= before["rephrased"].sum() / 5
+    assert lune["other_capitals"].mean() >= full["other_capitals"].mean()
+    assert lune["world"].min() >= before["world"].max()
     if table["peak_gb"].isna().all():
         pytest.skip("peak memory is measured on Linux only")
-    published = lune.drop(retaining.index)  # the same loss as full fine-tuning
-    assert published["peak_gb"].max() <= 0.4 * full["peak_gb"].min()
+    assert lune["peak_gb"].max() <= 0.4 * full["peak_gb"].min()
+
+
+def test_lune_is_scored_on_other_capitals_than_it_is_tuned_on(script):
+    pytest.importorskip("peft", reason="needs peft: pip install '.[language]'")
+    module = script("lm_lune")
+
+    def capitals(seed):
+        groups = module.questions_of(seed)
+        return {text.value for text in groups["same"] + groups["other_capitals"]}
+
+    used = capitals(module.TUNING_SEED) | {x.value for x in module.facts.RETAIN}
+    for seed in module.FULL.seeds:
+        assert not capitals(seed) & used
 
 
 @pytest.mark.parametrize("source", SOURCES)
