@@ -172,6 +172,17 @@ def epsilon_notes(epsilon: float | None) -> tuple[str, ...]:
     return tuple(note for note, limit in limits.items() if (epsilon or 0) > limit)
 
 
+def weak_delta_note(delta: float, samples: int, whose: str) -> str:
+    """Return why a delta is too large for a number of samples, or ""."""
+    if delta * samples < 1:
+        return ""
+    return (
+        f"weak: δ = {delta:g} is not below 1/n = {1 / samples:.3g} (n = {samples} "
+        f"samples of {whose}): a mechanism that reveals one of them would "
+        "satisfy this guarantee"
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class Certificate:
     """The unlearning guarantee of a released outcome, built by ``certify``.

@@ -36,6 +36,8 @@ class GuaranteeStatement:
         limits: What it covers, if that is less than all peers' whole final models.
         has_ended: Whether it held when it was issued, but not after a later event.
         is_refuted: Whether it is called exact, but still depends on the forget set.
+        is_vacuous: Whether its epsilon bounds nothing. Only figures set it, since a
+            table shows the value and has a note.
 
     Example:
         >>> print(GuaranteeStatement(status="certified_conditional", is_exact=True))
@@ -49,6 +51,7 @@ class GuaranteeStatement:
     limits: tuple[str, ...] = ()
     has_ended: bool = False
     is_refuted: bool = False
+    is_vacuous: bool = False
 
     @classmethod
     def of_status(cls, status: str, scope: str = "joint") -> "GuaranteeStatement":
@@ -69,6 +72,7 @@ class GuaranteeStatement:
             limits=tuple(sorted({x for one in statements for x in one.limits})),
             has_ended=any(x.has_ended for x in statements if x.status == status),
             is_refuted=any(one.is_refuted for one in statements),
+            is_vacuous=any(one.is_vacuous for one in statements),
         )
 
     @property
@@ -79,7 +83,7 @@ class GuaranteeStatement:
     @property
     def look(self) -> str:
         """The status whose fill and colour it gets in figures and reports."""
-        if self.is_refuted:
+        if self.is_refuted or self.is_vacuous:
             return "heuristic"
         return _CONDITIONAL if self.holds and self.limits else self.status
 
@@ -101,6 +105,8 @@ class GuaranteeStatement:
             words += f" for {' and '.join(self.limits)}"
         if self.status == _CONDITIONAL:
             words += ", conditional"
+        if self.is_vacuous:
+            words += ", vacuous"
         return words
 
     def with_epsilon(self, epsilon: float | None) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
+from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE, weak_delta_note
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.run_events import RunEvent
@@ -41,6 +41,13 @@ class SamplePrivacy(NamedTuple):
         if self.epsilon > VACUOUS_ABOVE:
             text += ", which bounds nothing"
         return f"{text} ({self.caveat})" if self.caveat else text
+
+
+def describe_weak_privacy(privacy: SamplePrivacy | None, data: PeerData) -> str:
+    """Return why the delta of private training is too large for the data, or ""."""
+    if privacy is None or math.isinf(privacy.epsilon):
+        return ""
+    return weak_delta_note(privacy.delta, int(data.retained.sum()), "all peers")
 
 
 def format_epsilon(epsilon: float | None) -> str:

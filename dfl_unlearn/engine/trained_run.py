@@ -75,7 +75,11 @@ from dfl_unlearn.engine.run_events import (
     current_certificates,
 )
 from dfl_unlearn.engine.run_traffic import RequestSummary, run_traffic, training_spans
-from dfl_unlearn.engine.sample_privacy import SamplePrivacy, sample_privacy
+from dfl_unlearn.engine.sample_privacy import (
+    SamplePrivacy,
+    describe_weak_privacy,
+    sample_privacy,
+)
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.state import PeerState
@@ -973,6 +977,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         )
         if (private := run.config.private) is not None:
             facts["privacy"] += f"; noise multiplier {private.noise_multiplier:.4g}"
+        if weak := describe_weak_privacy(privacy, run.data):
+            facts["privacy"] += f"; {weak}"
     if "faults" in run.info:
         facts["faults"] = format_fault_counts(run.info["faults"]["totals"])
     if run.joins:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate
@@ -13,6 +14,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 TRAINING = "training"
 """The ``protocol`` of these rows; their ``request`` is "", and ``world`` ``after``."""
 EPSILON = "epsilon-spent"
+VACUOUS_TRAINING = f"An ε of training above {VACUOUS_ABOVE} bounds nothing."
 _TRAINED = {"protocol": TRAINING, "request": "", "world": "after", "settings": ""}
 _UNITS = {
     "test-accuracy": "fraction",

@@ -14,7 +14,11 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
-from dfl_unlearn.accounting.certificate import Certificate, with_condition
+from dfl_unlearn.accounting.certificate import (
+    Certificate,
+    weak_delta_note,
+    with_condition,
+)
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
@@ -678,11 +682,4 @@ def describe_weak_delta(
     """Return why a certificate's delta is too large for an owner's samples, or ""."""
     delta = certificate.delta or certificate.nominal_delta or 0.0
     owner = min(request.peers, key=lambda peer: int(run.data.retained[peer]))
-    rows = int(run.data.retained[owner])
-    if delta * rows < 1:
-        return ""
-    return (
-        f"weak: δ = {delta:g} is not below 1/n = {1 / rows:.3g} (n = {rows} "
-        f"samples of peer {owner}): a mechanism that reveals one of them would "
-        "satisfy this guarantee"
-    )
+    return weak_delta_note(delta, int(run.data.retained[owner]), f"peer {owner}")

@@ -234,7 +234,7 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
             for column in table.printed_columns
         },
         **{name: getattr(row.cost, cost[1], None) for name, cost in _COSTS.items()},
-        "claim": row.statement,
+        "claim": row.drawn_statement,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
         "scope": certificate.scope if certificate else None,
@@ -367,7 +367,10 @@ class _TablePainter:
         bars = [(column.full, _TRACK)] if column.full else []
         colour = self._colours.get(id(row.outcome))
         bars.append(
-            (value, method_bar(colour, row.statement) if colour else _REFERENCE_FILL)
+            (
+                value,
+                method_bar(colour, row.drawn_statement) if colour else _REFERENCE_FILL,
+            )
         )
         for end, look in bars:
             start, stop = (x + column.relative_position(at) * width for at in (0, end))

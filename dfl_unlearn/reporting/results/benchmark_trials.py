@@ -7,9 +7,7 @@ from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
-from dfl_unlearn.data.request_description import describe_arrival
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING
@@ -20,8 +18,9 @@ from dfl_unlearn.reporting.results.missing_results import (
     is_deliberate,
     missing_reason,
 )
+from dfl_unlearn.reporting.results.request_words import describe_stated_request
 from dfl_unlearn.reporting.results.study_names import StudyNames
-from dfl_unlearn.reporting.results.sweep_cases import Case, shown
+from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     protocol_label,
@@ -124,7 +123,7 @@ def _finished_trials(
 
     def of_request(name: str, **fields: Any) -> StoredTrial:
         group = name if name in asked else name.rpartition(".")[0]
-        words = _describe_request(asked[group]) if group in asked else name
+        words = describe_stated_request(asked[group]) if group in asked else name
         fields["kind"] = asked[group]["kind"] if group in asked else ""
         group = group if group in asked else name
         return replace(blank, group=group, request=words, request_id=name, **fields)
@@ -186,35 +185,3 @@ def _with_notes(trial: StoredTrial, attempts: Sequence[Attempt]) -> StoredTrial:
             own, trial.method, trial.attempt.claim, trial.scores
         )
     return replace(trial, notes=tuple(own), setting_notes=shared)
-
-
-def _describe_request(form: Mapping[str, Any]) -> str:
-    return _describe_forget_set(form) + describe_arrival(form.get("round"))
-
-
-def _describe_forget_set(form: Mapping[str, Any]) -> str:
-    kind = form["kind"]
-    owners = f"peer {form.get('peer')}"
-    if "peers" in form:
-        owners = f"peer{'s' * (len(form['peers']) > 1)} {shown(form['peers'])}"
-    if kind == "samples" and "fraction" in form:
-        return f"{100 * form['fraction']:g} % of the samples of {owners}"
-    if kind == "samples":
-        return f"{counted(len(form['indices']), 'sample')} of {owners}"
-    if kind == "class":
-        name = (
-            f"label {form['label']!r}"
-            if "label" in form
-            else f"class {form['class_id']}"
-        )
-        return name + f" of {owners}" * ("peers" in form)
-    if kind == "graph":
-        parts = [
-            counted(len(form[f"{x}s"]), x) for x in ("node", "edge") if f"{x}s" in form
-        ]
-        what = "features of " * ("features" in form) + " and ".join(parts)
-        return what + f" of {owners}" * ("peer" in form)
-    if kind == "records":
-        return counted(len(form["ids"]), "record")
-    words = {"each-peer": "each peer in turn", "poisoned": "the poisoned samples"}
-    return words.get(kind, owners) + " (leaving)" * (form.get("departure") == "leave")

@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.accounting.ledger.entries import Scope
 from dfl_unlearn.evaluation.training_scores import describe_privacy
@@ -53,6 +54,11 @@ class CombinedGuarantee:
     def status(self) -> str:
         """The weakest status; "" for models that served no request."""
         return self.statement.status
+
+    def for_figures(self) -> "CombinedGuarantee":
+        """Return it with a statement that says if its epsilon is vacuous."""
+        is_vacuous = (self.epsilon or 0) > VACUOUS_ABOVE
+        return replace(self, statement=replace(self.statement, is_vacuous=is_vacuous))
 
     @property
     def words(self) -> str:

@@ -394,6 +394,11 @@ class Row:
         return self._combined.statement
 
     @property
+    def drawn_statement(self) -> GuaranteeStatement:
+        """The same for figures, where it also says if its epsilon is vacuous."""
+        return self._combined.for_figures().statement
+
+    @property
     def epsilon(self) -> float | None:
         """The largest guaranteed epsilon; None unless every run has one."""
         combined = self._combined

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.scored_backdoor import ambiguous_backdoor_note
+from dfl_unlearn.engine.sample_privacy import describe_weak_privacy
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import is_score_clearly_better
 from dfl_unlearn.engine.training.defaults import has_default_steps
@@ -88,6 +89,8 @@ def notes_to_store(view: ResultsView) -> Iterator[CaseNote]:
         yield CaseNote(not_learned)
     if not view.outcomes and view.convergence_warning:
         yield CaseNote(_unconverged_note(view.run, view.convergence_warning))
+    if not view.outcomes:
+        yield from map(CaseNote, _weak_privacy_notes(view.run))
     places = Counter[str]()
     for trial in measured_trials(view, view.tables, COLUMNS):
         request = trial.request_id
@@ -130,6 +133,7 @@ def _setting_notes(
         caveat = privacy.caveat and f", and {privacy.caveat}"
         text = f"The retained ε holds at δ = {privacy.delta:g}{caveat}."
         yield Note(text, "retained-privacy")
+        yield from _weak_privacy_notes(run)
         if _reference_shares_noise(view, outcome):
             yield _SHARED_NOISE
     sign = view.convergence_warning
@@ -142,6 +146,12 @@ def _setting_notes(
         samples = request.size(run.data)
         text = _uninformative_forget_accuracy_note(run, scores["before"], samples)
         yield Note(text, "uninformative")
+
+
+def _weak_privacy_notes(run: TrainedRun) -> Iterator[Note]:
+    if weak := describe_weak_privacy(run.privacy, run.data):
+        finding = f"The privacy of training is {weak}."
+        yield Note.advising("weak-training-delta", finding, "Lower delta.")
 
 
 def _reference_shares_noise(view: ResultsView, outcome: Outcome) -> bool:

@@ -126,6 +126,10 @@ def _entries(value: Any, field: str, path: str = "") -> Iterator[tuple[str, Any]
     table = dict(value)
     if table.get("use") == "object":
         table["use"] = table.pop("name", "")
+    if table.get("use") == "dp-gossip":
+        # Private training has a target or a noise; the other is only a placeholder.
+        has_target = table.get("epsilon") is not None
+        table.pop("noise_multiplier" if has_target else "epsilon", None)
     for key, item in table.items():
         yield from _entries(item, field, f"{path}.{key}")
 

@@ -11,18 +11,24 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.wording import counted
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
     axis_value_text,
     chooses_protocol,
 )
+from dfl_unlearn.reporting.results.request_words import describe_stated_request
 from dfl_unlearn.reporting.results.resolved_settings import (
     Settings,
     StatedValue,
     resolved_settings,
     stated_values,
 )
-from dfl_unlearn.reporting.results.setting_labels import format_settings, shortened
+from dfl_unlearn.reporting.results.setting_labels import (
+    entry_at,
+    format_settings,
+    shortened,
+)
 from dfl_unlearn.reporting.results.sweep_cases import PLAN, Case, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
@@ -71,7 +77,7 @@ class StudyNames:
         distinct = {_key(form.value): form.value for form in forms}
         self._labels = {key: protocol_label(form) for key, form in distinct.items()}
         forms = [form for form in forms if form.value != NOISE_FLOOR_PROTOCOL]
-        self._methods = _value_names(forms)
+        self._methods: dict[str, str] = dict(_value_names(forms))
         self._methods[_key(NOISE_FLOOR_PROTOCOL)] = NOISE_FLOOR
         others = (axis for axis in view.axes if axis not in self._chosen)
         self._values = {axis: _value_names(self._stated(axis)) for axis in others}
@@ -117,15 +123,25 @@ class StudyNames:
         # A figure has no column of peers, so it also shows the settings that differ
         # between kinds, as in "ring n=8" and "torus n=9".
         names = _value_names(self._stated(axis), across_kinds=True)
-        texts = {}
+        values = [case.point[axis] for case in self._cases.values()]
+        has_tables = any(isinstance(value, Mapping) for value in values)
+        indices = {str(entry_at(value, "indices")) for value in values}
+        varies_indices = is_request_axis(axis) and len(indices) > 1
+        texts: dict[Any, str] = {}
         for case in self._cases.values():
             value, name = case.point[axis], self._name(axis, case)
+            text = names[_key(value)]
+            if value is None and has_tables and not self._is_joined:
+                texts[""] = text  # the default, such as no schedule, has an empty cell
+                continue
             if not name and not isinstance(value, Mapping | list):
                 continue
-            text = names[_key(value)]
-            if axis in self._chosen:
-                text = name or ", ".join(row for _, row in self.methods(case))
+            if varies_indices and not name and "kind" in value:
+                text = ValueName.of(describe_stated_request(value), text, *text.aliases)
             texts[shown(value)] = text
+            if axis in self._chosen:
+                rows = ", ".join(row for _, row in self.methods(case))
+                texts[shown(value)] = name or rows
         numbered = number_repeated_names(list(texts.values()))
         return {
             cell: ValueName.of(unique, cell, *getattr(text, "aliases", ()))
@@ -135,6 +151,8 @@ class StudyNames:
     def value_in(self, dimension: Dimension, cases: Sequence[str]) -> Any:
         """Return a dimension's value at a point; a given name replaces its kind."""
         value = dimension.value_in(cases)
+        if dimension.is_forget_set and value is not None:
+            return self._sizes_of_forget_sets(dimension)[value]
         if dimension.path != f"{dimension.axis}.use":
             return value
         case = self._cases[cases[0]]
@@ -142,6 +160,19 @@ class StudyNames:
         if not name and "use" in case.options.get(dimension.axis, ()):
             name = self.setting(case)[dimension.axis]  # in place of a numbered object
         return ValueName.of(name, value) if name else value
+
+    def _sizes_of_forget_sets(self, dimension: Dimension) -> dict[Any, ValueName]:
+        """Name each list of indices by its length, as tables do."""
+        field = dimension.path.removeprefix(f"{dimension.axis}.")
+        sizes = {}
+        for case, value in dimension.values.items():
+            indices = entry_at(self._cases[case].point[dimension.axis], field)
+            sizes[value] = counted(len(indices), "sample")
+        numbered = number_repeated_names(list(sizes.values()))
+        return {
+            value: ValueName.of(size, value)
+            for value, size in zip(sizes, numbered, strict=True)
+        }
 
     def _name(self, axis: str, case: Case) -> str:
         return self._given.get((axis, _key(case.point[axis])), "")
@@ -183,7 +214,7 @@ def _is_kindless(value: Any) -> bool:
 
 def _value_names(
     values: Sequence[StatedValue], *, across_kinds: bool = False
-) -> dict[str, str]:
+) -> dict[str, ValueName]:
     """Name each distinct value, by its ``_key``."""
     distinct = {_key(one.value): one for one in values}
     settings = _settings_by_value(values)

@@ -61,6 +61,12 @@ class Dimension:
         """Whether it is a setting of a protocol."""
         return self.path.startswith("unlearning")
 
+    @property
+    def is_forget_set(self) -> bool:
+        """Whether it is the list of indices in which whole requests differ."""
+        is_part = self.axis.startswith("forget") and self.path != self.axis
+        return is_part and self.path.endswith(".indices")
+
     def value_in(self, cases: Iterable[str]) -> Any:
         """Return the value that cases share, the mean of a gap, or else None."""
         values = [self.values[case] for case in cases if case in self.values]
@@ -79,6 +85,8 @@ def setting_dimensions(cases: Sequence[Case], axes: Sequence[str]) -> list[Dimen
     dimensions = []
     for (axis, path, values), name, title in zip(varied, names, titles, strict=True):
         one = Dimension(name=name, path=path, axis=axis, title=title, values=values)
+        if one.is_forget_set:
+            one = replace(one, title="forget set")
         dimensions.append(one if one.is_number else replace(one, name=path))
     return dimensions
 

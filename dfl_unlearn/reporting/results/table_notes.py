@@ -6,16 +6,21 @@ variants of a protocol, which differ in their settings, are named together if it
 for all of them.
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
+from dfl_unlearn.accounting.certificate import VACUOUS, VACUOUS_ABOVE, Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.training.learning_check import NOT_LEARNED
-from dfl_unlearn.evaluation.training_scores import EPSILON, privacy_note
+from dfl_unlearn.evaluation.training_scores import (
+    EPSILON,
+    VACUOUS_TRAINING,
+    privacy_note,
+)
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED
 from dfl_unlearn.reporting.results.comparison_rows import (
     COSTS,
@@ -113,6 +118,9 @@ def _notes_on_metrics(rows: Sequence[Row]) -> Iterator[Note]:
     if any(row.is_training and EPSILON in row.cells for row in rows):
         deltas = (trial.training_delta for row in rows for trial in row.trials)
         yield Note(privacy_note(filter(None, deltas)), "training-privacy")
+        spent = (row.epsilon or 0 for row in rows if row.is_training)
+        if any(VACUOUS_ABOVE < epsilon < math.inf for epsilon in spent):
+            yield Note(VACUOUS_TRAINING, "vacuous")
 
 
 def _notes_on_delta(rows: Sequence[Row]) -> Iterator[Note]:
@@ -290,7 +298,8 @@ def _holds_for_all(notes: Sequence[Note], places: int) -> bool:
 
 def _extended(note: Note, sentence: str) -> Note:
     """Insert a sentence between a note's finding and its advice."""
-    return _advising(note, f"{note.short} {sentence}")
+    finding = note.short.removesuffix(".")  # an error's message has no period
+    return _advising(note, f"{finding}. {sentence}")
 
 
 def _advising(note: Note, finding: str) -> Note:

@@ -167,7 +167,8 @@ class TextTable:
         lines = []
         for title, rows in self.sections:
             lines += [*wrap_lines(title), ""] if title else []
-            lines += [line for part in parts for line in part_lines(part, rows)]
+            filled = parts if any(len(row) == size for row in rows) else parts[:1]
+            lines += [line for part in filled for line in part_lines(part, rows)]
         return [strip_control_chars(line).rstrip() for line in lines[:-1]]
 
     def to_markdown(self) -> str:

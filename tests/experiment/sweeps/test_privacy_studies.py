@@ -139,3 +139,76 @@ def test_a_private_table_says_if_its_reference_shares_the_noise():
     run = dfl.simulate("ring", data, "logistic", trainer=trainer, rounds=3)
     assert note_of(dfl.compare(run, REQUEST, ["dp-gossip"]), "shared-noise")
     assert not note_of(dfl.compare(run, REQUEST, both), "shared-noise")
+
+
+def titles_of(figure):
+    titles = (axes.get_title("left") or axes.get_title() for axes in figure.axes)
+    return [" ".join(title.split()) for title in titles]
+
+
+def test_a_target_epsilon_is_not_shown_with_the_default_noise():
+    trainers = [dfl.DpGossip(epsilon=2, rate=1.0)]
+    trainers.append(dfl.DpGossip(noise_multiplier=3, rate=1.0))
+    result = dfl.benchmark(trainer=trainers, **STUDY | {"rounds": [2, 3]})
+    frame = result.to_frame().query("rounds == 3")
+    names = ["dp-gossip epsilon=2", "dp-gossip noise_multiplier=3"]
+    assert frame["training.trainer"].tolist() == names
+    assert frame["noise-multiplier"].fillna(0).tolist() == [0, 3]
+    figure = result.plot(name="lines", axis="rounds")
+    assert titles_of(figure) == ["epsilon = 2", "noise multiplier = 3"]
+
+
+@pytest.mark.parametrize(
+    "plot", [{"name": "privacy-utility"}, {"name": "lines", "axis": "epsilon"}]
+)
+def test_a_vacuous_epsilon_does_not_look_certified(vacuous, plot):
+    figure = vacuous.plot(**plot)
+    keys = legend_of(figure)
+    solid = keys["newton-fisher (certified)"]
+    hollow = keys["newton-fisher (certified, vacuous)"]
+    assert solid.get_markerfacecolor() != hollow.get_markerfacecolor()
+    assert "ε > 50 bounds nothing" in figure.caption
+    rows = figure.frame().query("guarantee == 'certified, vacuous'")
+    assert rows["epsilon"].tolist() == pytest.approx([281])
+
+
+@pytest.fixture(scope="module")
+def vacuous():
+    protocols = [dfl.NewtonFisher(epsilon=epsilon) for epsilon in (1, 50, 281)]
+    protocols.append("retrain")
+    return dfl.benchmark(request=REQUEST, protocols=protocols, **STUDY)
+
+
+@pytest.mark.parametrize("name", ["comparison", "gap-cost"])
+def test_a_comparison_marks_a_vacuous_epsilon(vacuous, name):
+    labels = legend_of(vacuous.plot(name=name))
+    assert sum("certified, vacuous" in label for label in labels) == 1
+
+
+def test_private_training_notes_a_weak_delta_and_a_vacuous_epsilon(clipping):
+    weak = dfl.DpGossip(noise_multiplier=0.05, rate=1.0, delta=0.2)
+    trainers = [weak, dfl.DpGossip(noise_multiplier=3, rate=1.0)]
+    result = dfl.benchmark(trainer=trainers, **STUDY)
+    data = dfl.PeerData.load(DATA["use"], 4, partition="dirichlet")
+    words = f"δ = 0.2 is not below 1/n = {1 / int(data.retained.sum()):.3g}"
+    assert words in note_of(result, "weak-training-delta")
+    assert "1e-05 is" not in note_of(result, "weak-training-delta")
+    run = dfl.simulate("ring", data, "logistic", trainer=weak, rounds=1)
+    assert words in " ".join(str(run).split())
+    assert note_of(result, "vacuous") in result.plot(name="privacy-utility").caption
+    assert note_of(result, "vacuous")
+    assert not note_of(clipping, "vacuous") + note_of(clipping, "weak-training-delta")
+
+
+def test_a_figure_says_that_refused_results_are_missing(clipping):
+    result = dfl.benchmark(
+        trainer=dfl.DpGossip(epsilon=2, rate=1.0),
+        privacy_budget=[dfl.PrivacyBudget(epsilon_max=most) for most in (2.1, 6, 9)],
+        request=REQUEST,
+        protocols=["retrain"],
+        seeds=[0],
+        **STUDY,
+    )
+    assert "in 1 of 3 cases" in result.plot(name="lines", axis="epsilon_max").caption
+    assert "refused" not in clipping.plot(name="lines", axis="clip_norm").caption
+    assert "larger budget. This concerns" in note_of(result, "missing")

@@ -157,6 +157,7 @@ class _Painter:
     keys: dict[str, Artist] = field(default_factory=dict)
     value_keys: dict[str, Artist] = field(default_factory=dict)
     margin: float = 0.0
+    level_names: dict[str, list[str]] = field(default_factory=dict)
 
     def draw_panel(self, axes: Axes, layers: dict[str, CurveLayer]) -> None:
         """Draw the curves, then the horizontal lines, then the reference models."""
@@ -247,6 +248,8 @@ class _Painter:
         style = self.sweep.styles[curve.method]
         if curve.world != "after":
             style = MethodStyle(GREY, "circle")
+        if not curve.x:
+            style = self._level_style(curve, style)
         is_protocol = any(claim.status for claim in curve.claims)
         if value:
             index = self.overlaid.index(value)
@@ -278,6 +281,15 @@ class _Painter:
             elif label != curve.name:
                 self._add_key(label, Patch(**method_bar(GREY, claim)))
         return style, look
+
+    def _level_style(self, curve: SweepCurve, style: MethodStyle) -> MethodStyle:
+        """Give each further horizontal line of one protocol another marker."""
+        names = self.level_names.setdefault(curve.method, [])
+        if curve.name not in names:
+            names.append(curve.name)
+        others = [symbol for symbol, _ in _OVERLAID if symbol != style.symbol]
+        styles = [style, *(MethodStyle(style.colour, symbol) for symbol in others)]
+        return styles[names.index(curve.name) % len(styles)]
 
     def _add_key(self, label: str, key: Artist) -> None:
         key.set_label(escape_without_truncating(label))

@@ -45,8 +45,10 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     overlay_along,
     protocol_curves_along_axis,
     shown_lines,
+    varied_with_gap,
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
@@ -80,6 +82,8 @@ def axis_lines(
     scale, layers = protocol_curves_along_axis(sweep, metric, axis, overlay)
     grid = draw_curve_panels(figure, sweep, layers, scale, overlay=overlay, bands=bands)
     _add_caption(figure, grid, sweep, metric, [axis])
+    if axis == GAP:
+        add_caption(figure, varied_with_gap(sweep, layers))
     if scale.is_epsilon:
         curves = (c.lines for layer in layers for c in layer.curves if c.x)
         add_caption(figure, *flat_line_notes(curves))
@@ -97,6 +101,7 @@ def _add_caption(
     name = metric.removeprefix("cost-").replace("-", " ").capitalize()
     over = " and ".join(map(sweep.axis_name, axes))
     add_caption(figure, f"{name} against {over}.", *sweep.influence_notes(lines))
+    add_caption(figure, *sweep.caveats(lines))
     remark = ""
     if metric == FRONT_TIME and any(_lacks_a_seed(sweep, line) for line in lines):
         remark = "lower bound"

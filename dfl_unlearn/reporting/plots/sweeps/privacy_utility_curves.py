@@ -77,3 +77,4 @@ def privacy_utility(
     score = panels[0].first.metric.replace("-", " ").capitalize()
     shown = f"{score} against the {scale.name}."
     add_caption(figure, shown, *varied_along(sweep, panels), *sweep_notes(sweep))
+    add_caption(figure, *sweep.caveats(sweep.utility))

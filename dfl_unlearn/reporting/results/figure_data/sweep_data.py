@@ -5,7 +5,7 @@ original, unlearned and retrained model, and one guarantee merged over the seeds
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
@@ -13,10 +13,12 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn._core.wording import counted
+from dfl_unlearn.accounting.certificate import VACUOUS, VACUOUS_ABOVE
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
-from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING
+from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING, VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, cost_scores
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
@@ -338,6 +340,21 @@ class SweepLines:
             filter(None, (mixed, no_arrival_note(max(0, runs - arrived), runs)))
         )
 
+    def caveats(self, lines: Iterable[SummaryLine]) -> Iterator[str]:
+        """Yield sentences on vacuous epsilons among some lines, and on missing ones."""
+        claims = [line.claim for line in lines]
+        if any(claim.statement.is_vacuous for claim in claims):
+            yield f"Some guarantees are {VACUOUS}."
+        if any((claim.training_epsilon or 0) > VACUOUS_ABOVE for claim in claims):
+            yield VACUOUS_TRAINING
+        cases = self.view.cases
+        if lacking := [case for case in cases if case.refused or case.error]:
+            yield (
+                "Results that were refused or failed are not drawn. The study has such "
+                f"results in {len(lacking):,} of {counted(len(cases), 'case')}, and "
+                "its table gives the reasons."
+            )
+
     def once_per_training(self, lines: Iterable[SummaryLine]) -> list[SummaryLine]:
         """Keep one protocol's line of each setting and request: that of most seeds."""
         kept = [
@@ -398,7 +415,10 @@ class SweepLines:
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
         groups = self.attempts
-        claims = {group: CombinedGuarantee.of(own) for group, own in groups.items()}
+        claims = {
+            group: CombinedGuarantee.of(own).for_figures()
+            for group, own in groups.items()
+        }
         targets = {group: own[0].training_epsilon for group, own in groups.items()}
         if len(set(targets.values())) == 1 or None in targets.values():
             return claims  # one axis must not mix two kinds of epsilon

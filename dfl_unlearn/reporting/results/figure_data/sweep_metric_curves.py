@@ -16,6 +16,9 @@ from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
+from dfl_unlearn.reporting.results.figure_data.epsilon_settings import (
+    settings_besides_epsilon,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
@@ -28,6 +31,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import axis_or_dimension
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS
+from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME, INFLUENCE_METRICS
 
 _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
@@ -78,6 +82,7 @@ def protocol_curves_along_axis(
     along = _varied_along(sweep, lines, axis)
     by = [overlay] if overlay else []
     by += distinguishing_axes(lines, [*along, *by], other_axes(sweep))
+    by += _in_place_of_absent(sweep, lines, by, along)
     layers = []
     for values, members in _panels(sweep, lines, levels, by).items():
         own = [line for line in members if not _lacks(sweep, line, axis)]
@@ -98,6 +103,19 @@ def protocol_curves_along_axis(
         setting = dict(zip(by, values, strict=True))
         layers.append(CurveLayer(setting, tuple(curves), retrained))
     return scale, layers
+
+
+def varied_with_gap(sweep: SweepLines, layers: Iterable[CurveLayer]) -> str:
+    """Return a sentence on what differs along a line over the spectral gap, or ""."""
+    names = dict.fromkeys(
+        sweep.axis_name(name)
+        for layer in layers
+        for curve in layer.curves
+        for name in settings_besides_epsilon(sweep, curve.lines)
+    )
+    if not names:
+        return ""
+    return f"The points of a line differ in the {join_names(list(names))}."
 
 
 def overlay_along(sweep: SweepLines, name: str, axis: str) -> str:
@@ -170,6 +188,27 @@ def _varied_along(sweep: SweepLines, lines: list[SummaryLine], axis: str) -> lis
         if paths.get(name, name).startswith("topology.") and name != size
     ]
     return shapes if len(_group_by(lines, shapes)) > 1 else [size]
+
+
+def _in_place_of_absent(
+    sweep: SweepLines, lines: list[SummaryLine], by: list[str], along: list[str]
+) -> list[str]:
+    """Return the settings that name the panels in which one of ``by`` has no value.
+
+    Private training without a target epsilon has a noise multiplier, for example.
+    """
+
+    def presence(name: str) -> list[bool]:
+        return [not _lacks(sweep, line, name) for line in lines]
+
+    absences = [[_lacks(sweep, line, name) for line in lines] for name in by]
+    return [
+        name
+        for name, dimension in sweep.dimensions.items()
+        if name not in (*by, *along) and name != GAP and not dimension.is_of_protocol
+        if presence(name) in absences and any(presence(name))
+        if len(_group_by(lines, [*by, name])) == len(_group_by(lines, by))
+    ]
 
 
 def _panels(
