@@ -12,6 +12,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
 from dfl_unlearn.evaluation.metrics import WORLDS, Direction, direction_of
 from dfl_unlearn.evaluation.tables.row_schema import ATTACKS, INFLUENCE_MODE, NETWORK
+from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.tracing.reach_time_summary import describe_modes
 
 _COUNTED = ("bytes", "messages", "gradients", "rounds")
@@ -38,7 +39,8 @@ class Summary:
         reference: The same for the retrained reference.
         worst: Value of the worst peer after the request. By the metric's direction,
             that is the lowest, the highest, or the one farthest from the same peer's
-            retrained model (without a reference, the one that remembers most).
+            retrained model (without a reference, the one that remembers most). For
+            a comparison with the twin, it is the one farthest from 0.
         worst_peer: Index of that peer.
         spread: Standard deviation over the peers after the request.
         note: That an attack lacks its reference, how influence was traced, or "".
@@ -187,6 +189,8 @@ def _worst_peer(
     after, reference = peers["after"], peers["reference"]
     if not after:
         return None
+    if metric in AGAINST_TWIN:  # 0 is best, and an overshoot is negative
+        return max(sorted(after), key=lambda i: abs(after[i]))
     paired = after.keys() <= reference.keys()
     direction = ranking_direction(metric, over, unit, has_reference=paired)
     if direction == "retrained":

@@ -14,6 +14,7 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.evaluation.tables.before_after_summary import ranking_direction
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, largest
 from dfl_unlearn.reporting.results.influence_notes import is_mixed, joined_modes
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
@@ -196,6 +197,7 @@ def _worst_per_group(rows: "pd.DataFrame", by: list[str]) -> "pd.Series[float]":
     lowest &= ((rows["world"] != "reference") | (rows["set"] != "forget")).to_numpy()
     value = rows["extreme"]
     badness = value.where(~lowest, -value).where(~by_gap, rows["gap"])
+    badness = badness.mask(rows["metric"].isin(AGAINST_TWIN), value.abs())
     first = rows.assign(badness=badness).sort_values(
         "badness", ascending=False, kind="stable"
     )

@@ -160,6 +160,25 @@ def test_one_seed_says_what_the_table_of_its_run_says(tmp_path):
         )
 
 
+@pytest.mark.parametrize(
+    ("metric", "values", "worst"),
+    [
+        ("aligned-influence", [0.1, 0.9, 0.4], 0.9),
+        ("aligned-influence", [0.1, -0.7, -0.9, 0.4], -0.9),
+        ("influence-rounding-floor", [0.01, 0.3, 0.0], 0.3),
+    ],
+)
+def test_against_the_twin_the_worst_peer_is_farthest_from_zero(
+    tmp_path, metric, values, worst
+):
+    def rows(point, seed):
+        return per_peer(metric, values, set="", unit="fraction", world="after")
+
+    view = SweepView.open(make_sweep(tmp_path / "one", {}, rows, seeds=(0,)))
+    assert only(view.summary())["peer_worst"] == worst
+    assert [summary.worst for summary in view.table.summary()] == [worst]
+
+
 @pytest.mark.parametrize("after", [0.2, 0.9])
 def test_on_the_forget_set_the_worst_seed_is_farthest_from_its_own_retraining(
     tmp_path, after
