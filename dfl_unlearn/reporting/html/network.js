@@ -50,6 +50,7 @@ page.hooks.network = function (place, spec, redraw) {
     isOwn(source) && state.way === "out"
       ? known.ownArrival[peer]
       : known.pairsArrival[source][peer];
+  const present = (peer) => rounds[state.frame] >= (known.joined?.[peer] ?? 0);
   const since = (round) => (round === null ? "never" : String(round));
   const name = (peer) => known.names[peer];
   const Name = (peer) => `P${known.names[peer].slice(1)}`;
@@ -65,7 +66,7 @@ page.hooks.network = function (place, spec, redraw) {
     state.way = way;
     const rows = [];
     for (let other = 0; other < n; other++) {
-      if (other === state.peer) continue;
+      if (other === state.peer || !present(other)) continue;
       const [source, peer] = way === "out" ? [state.peer, other] : [other, state.peer];
       rows.push({ other, share: held(source, peer), since: arrival(source, peer) });
     }
@@ -82,8 +83,8 @@ page.hooks.network = function (place, spec, redraw) {
     table.className = way;
     table.createCaption().textContent =
       way === "out"
-        ? `${Name(state.peer)} has reached ${reached.length} of ${n - 1} others`
-        : `${Name(state.peer)} has been reached by ${reached.length} of ${n - 1} others`;
+        ? `${Name(state.peer)} has reached ${reached.length} of ${rows.length} others`
+        : `${Name(state.peer)} has been reached by ${reached.length} of ${rows.length} others`;
     const head = table.createTHead().insertRow();
     for (const text of [way === "out" ? "peer" : "source", "fraction", "reached in round"]) {
       const cell = document.createElement("th");
@@ -102,6 +103,12 @@ page.hooks.network = function (place, spec, redraw) {
 
   function tellPeers() {
     const box = find("peers");
+    if (!present(state.peer)) {
+      const words = document.createElement("p");
+      words.textContent = `${Name(state.peer)} joins after round ${known.joined[state.peer]}.`;
+      box.replaceChildren(words);
+      return;
+    }
     if (pairs) {
       const words = document.createElement("p");
       words.className = "soft";
@@ -163,7 +170,7 @@ page.hooks.network = function (place, spec, redraw) {
     const values = all.map((other) =>
       state.way === "out" ? held(centre, other) : held(other, centre));
     const whom = page.escape(name(centre));
-    const levels = values.map(height);
+    const levels = values.map((value, peer) => (present(peer) ? height(value) : known.absentColour));
     const dark = (level) => level !== known.band && level > 0.5 * Math.log10(known.low);
     peers.marker.color = levels;
     peers.textfont.color = levels.map((level) =>
@@ -171,6 +178,7 @@ page.hooks.network = function (place, spec, redraw) {
     peers.hovertext = all.map((other) => {
       const [from, to] = state.way === "out" ? [centre, other] : [other, centre];
       const first = `<b>${page.escape(name(other))}</b><br>`;
+      if (!present(other)) return `${first}not yet joined`;
       return state.way === "out"
         ? `${first}holds ${percent(values[other])} of ${whom}'s influence` +
             `<br>reached in round: ${since(arrival(from, to))}`
@@ -181,11 +189,12 @@ page.hooks.network = function (place, spec, redraw) {
     spec.layout.annotations = labels(centre, values);
     ring.x = [peers.x[marked]];
     ring.y = [peers.y[marked]];
+    const count = all.filter(present).length;
     const where =
       state.way === "out"
-        ? `${name(centre)}'s influence is spread over ${effective(values).toFixed(1)} of ${n} peers`
-        : `${name(centre)} is influenced by ${values.filter((v) => v > 0).length} of ${n} peers`;
-    const text = `round ${rounds[state.frame]}: ${where}`;
+        ? `${name(centre)}'s influence is spread over ${effective(values).toFixed(1)} of ${count} peers`
+        : `${name(centre)} is influenced by ${values.filter((v) => v > 0).length} of ${count} peers`;
+    const text = `round ${rounds[state.frame]}: ${present(centre) ? where : `${name(centre)} has not joined yet`}`;
     find("now").textContent = text;
     find("round").value = state.frame;
     find("round").setAttribute("aria-valuetext", text);

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.colors import ListedColormap
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 from numpy.typing import NDArray
@@ -18,6 +19,7 @@ from dfl_unlearn.reporting.plots._style import (
     GREY,
     INFLUENCE,
     INK,
+    NO_VALUE,
     ORANGE,
     escape_label,
     log_axis,
@@ -44,6 +46,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import (
+    NOT_JOINED,
     SHARE,
     log_influence_colour_scale,
     set_influence_ticks,
@@ -190,7 +193,8 @@ def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
 def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     """Fraction of the influence at every peer by round, sorted by hop distance.
 
-    White is exactly 0, e.g. where no message can have carried the data yet.
+    White is exactly 0, e.g. where no message can have carried the data yet. A peer is
+    grey until it joins.
     """
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
@@ -211,6 +215,16 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
         norm=log_influence_colour_scale(n),
         rasterized=True,
     )
+    key = "fraction of the influence\nwhite: not reached"
+    if shown.absent.any():
+        key += f"\n{NOT_JOINED}"
+        axes.pcolormesh(
+            shown.edges,
+            np.arange(len(order) + 1),
+            np.ma.masked_equal(shown.absent, False),
+            cmap=ListedColormap([NO_VALUE]),
+            rasterized=True,
+        )
     axes.invert_yaxis()
     log_axis(axes, "x")
     axes.set_xlabel("round")
@@ -225,9 +239,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     add_caption(figure, f"{title}. {SHARE} White means that none has arrived.")
     add_caption(figure, network_note(trace, labels), whole_peer_note(view))
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
-    bar.set_label(
-        "fraction of the influence\nwhite: not reached", size=small_font_size()
-    )
+    bar.set_label(key, size=small_font_size())
     bar.outline.set_visible(False)
     set_influence_ticks(bar.ax, n, which="y")
     keep_rows(

@@ -228,6 +228,23 @@ def test_a_click_on_a_peer_shows_whom_it_reached_and_who_reached_it(browser, fil
         assert page.js(SHOWN)[4] == max(page.js(SHOWN))
 
 
+def test_a_peer_is_grey_and_not_counted_until_it_joins(browser, tmp_path):
+    data = blobs([9, 5, 12, 7])
+    run = simulate("path", data, "logistic", SimulationConfig(rounds=3))
+    new = data.local(1).inputs + 1, data.local(1).labels
+    file = write_report(run.join(new, neighbors=[2]).train(2), tmp_path / "run.html")
+    grey = "rgb(196, 201, 209)"
+    with opened(browser, file) as page:
+        for frame, peers in ("1", 4), ("2", 5):
+            page.tab.locator("input.round").fill(frame)
+            page.until(f"{DRAWN}.filter(c => c === '{grey}').length === {5 - peers}")
+            assert page.tab.inner_text(".now").endswith(f"of {peers} peers")
+            assert f"of {peers - 1} others" in page.tab.inner_text("table.out caption")
+        page.tab.locator("input.round").fill("0")
+        choose(page, 4)
+        assert page.tab.inner_text(".now") == "round 1: peer 4 has not joined yet"
+
+
 def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_path):
     label = "<b>x</b><img src=x onerror=alert(3)>"
     topology = Topology.from_graph(nx.cycle_graph(3), labels=("a", "b", label))

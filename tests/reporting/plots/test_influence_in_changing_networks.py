@@ -89,6 +89,27 @@ def test_a_peer_that_has_not_joined_is_not_shown_as_unreached():
     assert JOIN in str(dfl.influence(joined(), "Bern", rounds=3).reach())
 
 
+def test_the_heat_maps_are_grey_until_a_peer_joins():
+    figure = dfl.plot(joined(), "influence-heatmap", peer="Rome")
+    names = [label.get_text() for label in figure.axes[0].get_yticklabels()]
+    expected = np.zeros((6, 8), dtype=bool)
+    expected[names.index("Cork"), :3] = True
+    cover = figure.axes[0].collections[1]
+    assert (~cover.get_array().mask).tolist() == expected.tolist()
+    assert to_hex(cover.to_rgba(cover.get_array())[expected][0]) == NO_VALUE
+    assert figure.axes[-1].get_ylabel().endswith("grey: not yet joined")
+    view = ResultsView.of(joined())
+    chart = influence_charts(view, dfl.influence(joined(), "Rome"))[0]
+    assert (np.array(chart.data[1]["z"]) == 1).tolist() == expected.tolist()
+    assert len(dfl.plot(trained(), "influence-heatmap").axes[0].collections) == 1
+
+
+def test_an_attribution_prints_its_values_without_the_direction():
+    found = who_influenced(trained(), 1)
+    assert repr(found.values) in str(found)
+    assert len(str(found)) < 200
+
+
 def test_the_course_averages_over_the_peers_that_have_joined():
     request = dfl.ForgetRequest.whole_peer("Bern")
     outcome = dfl.unlearn(joined(), request, dfl.FineTune(rounds=1))

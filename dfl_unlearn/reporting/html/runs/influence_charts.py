@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 from matplotlib.colors import to_hex
+from numpy.typing import NDArray
 
 from dfl_unlearn._core.peer_names import format_peer_id
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
@@ -31,7 +32,7 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     log_colour_levels,
     share_decoding_params,
 )
-from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
+from dfl_unlearn.reporting.plots._style import INFLUENCE, NO_VALUE, percent
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Integers,
     Series,
@@ -85,6 +86,7 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     farthest = int(trace.hops.max())
     if n <= MOST_SOURCES:
         order, shares = shown.peers, shown.shares
+        absent = shown.absent
         names = [
             escape_for_plotly(
                 f"{view.called(i)}, {_format_distance(int(trace.hops[i]))}"
@@ -100,6 +102,8 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             side = f"hops from {who}"
     else:
         shares = trace.by_hop()[log_spaced_trace_rows(trace, MOST_FRAMES)].T
+        hops = trace.hops[shown.peers]
+        absent = np.array([shown.absent[hops == h].all(0) for h in range(farthest + 1)])
         short = [str(hop) for hop in range(farthest + 1)]
         names = [f"mean at {format_hops(hop)}" for hop in range(farthest + 1)]
         title, side = f"Influence of {who} by hop distance", f"hops from {who}"
@@ -113,6 +117,11 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     empty = "no message can have carried the data yet"
     if trace.mode == "leave_out":
         empty = "the model is bitwise identical without the data"
+    caption = f"A cell is empty where {empty}. Both scales are logarithmic."
+    covers = []
+    if absent.any():
+        caption += " A peer is grey until it joins."
+        covers.append(_absent_cells(edges, names, absent))
     cells, extra = {}, None
     if trace.source == view.source_peer:
         cells["z"] = log_colour_levels(shares, n).tolist()
@@ -140,7 +149,8 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
                 "colorbar": influence_colour_bar(n, y=0.5, len=1.0),
                 "hovertemplate": "%{y}<br>round %{x:d}: %{customdata:.2p}"
                 "<extra></extra>",
-            }
+            },
+            *covers,
         ],
         layout={
             "xaxis": axis("round", **log_axis(edges[0], edges[-1])),
@@ -153,10 +163,26 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             },
         },
         height=int(np.clip(70 + 14 * len(names), 280, 630)),
-        caption=f"A cell is empty where {empty}. Both scales are logarithmic.",
+        caption=caption,
         hook="heatMap",
         extra=extra,
     )
+
+
+def _absent_cells(
+    edges: list[int], names: list[str], absent: NDArray[np.bool_]
+) -> Trace:
+    """Return a grey layer over the heat map's cells of peers that have not joined."""
+    return {
+        "type": "heatmap",
+        "x": edges,
+        "y": names,
+        "z": [[1 if cell else None for cell in row] for row in absent],
+        "colorscale": [[0, NO_VALUE], [1, NO_VALUE]],
+        "showscale": False,
+        "hoverongaps": False,
+        "hovertemplate": "%{y}<br>round %{x:d}: not yet joined<extra></extra>",
+    }
 
 
 def _format_distance(hops: int) -> str:

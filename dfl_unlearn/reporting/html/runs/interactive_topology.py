@@ -12,7 +12,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import peer_labels
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
-from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
+from dfl_unlearn.reporting.plots._style import INFLUENCE, NO_VALUE, percent
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_count,
     edge_segments,
@@ -80,6 +80,9 @@ def topology_influence_chart(
         "ownMeasured": _MEASURED[trace.mode],
         "names": [view.called(peer) for peer in range(n)],
     }
+    if trace.joined:
+        extra["joined"] = [trace.joined.get(peer, 0) for peer in range(n)]
+        extra["absentColour"] = NO_VALUE
     if pairs is not None:
         extra |= {
             "pairs": encode_shares(pairs.shares, n),
@@ -260,6 +263,7 @@ def coloured_network(
                     escape_for_plotly(truncated(name, _LETTERS)) for name in names
                 ],
                 "textposition": "bottom center",
+                "cliponaxis": False,  # the lowest names reach below the axes
                 "textfont": {"size": 10, "color": "var(--ink)"},
                 "hoverinfo": "skip",
             }
@@ -334,6 +338,8 @@ def _caption(view: InfluenceView, *, of_all: bool) -> str:
     )
     if departed_peers(view):
         words += "A diamond is a peer that has left the network. "
+    if view.influence().joined:
+        words += "A peer is grey until it joins. "
     if change := network_note(view.influence(), view.topology.labels):
         words += f"{change} "
     if whole_peer_note(view):

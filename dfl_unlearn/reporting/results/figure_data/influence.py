@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
@@ -50,11 +51,15 @@ class InfluenceView(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class ShareMap:
-    """Fractions ``(N, K)`` of ``peers``, nearest first; K + 1 round ``edges``."""
+    """Fractions ``(N, K)`` of ``peers``, nearest first; K + 1 round ``edges``.
+
+    ``absent`` marks the cells of peers that have not joined yet.
+    """
 
     edges: Integers
     peers: Integers
     shares: Floats
+    absent: NDArray[np.bool_]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -164,7 +169,8 @@ def influence_by_peer_and_round(trace: InfluenceTrace, most_rounds: int) -> Shar
     )
     peers = peers[trace.hops[peers] >= 0]  # without those that have left
     edges = np.append(trace.rounds[rows], trace.rounds[-1] + 1)
-    return ShareMap(edges, peers, trace.shares()[rows][:, peers].T)
+    absent = ~trace.present()[rows][:, peers].T
+    return ShareMap(edges, peers, trace.shares()[rows][:, peers].T, absent)
 
 
 def arrival_rounds(
