@@ -106,12 +106,7 @@ def nondifferentiable_reason(run: Training) -> str:
 def check_differentiable(run: TrainedRun) -> None:
     """Raise if the run's training iteration has no known derivative."""
     if reason := nondifferentiable_reason(run):
-        others = [
-            repr(m)
-            for m in supported_influence_modes(run.config)
-            if m != "exact" and not (run.joins and m == "norm_bound")
-        ]
         raise UnsupportedRequestError(
             f"mode: must not be 'exact' for a run trained with {reason}; use "
-            f"mode={' or '.join(others)}"
+            "mode='leave_out' or 'mixing_power'"
         )

@@ -23,7 +23,8 @@ first order. The function ``leave_out`` actually trains without the data.
 The mode ``leave_out`` of ``track_influence`` compares each round with a second training
 without the traced samples. It needs no derivative, so it supports robust aggregation,
 compressed messages and Byzantine peers. A peer that has no samples left only relays
-models; all randomness and the other peers' step sizes are unchanged. The difference is
+models, except that in private training it still takes its noisy steps, on empty
+batches. All randomness and the other peers' step sizes are unchanged. The difference is
 therefore exactly 0 wherever no message can have carried the data. It is also 0 where
 the contribution was below the rounding error of the run's dtype or was discarded; that
 holds only for these data and this seed and is no guarantee.
@@ -32,7 +33,7 @@ holds only for these data and this seed and is no guarantee.
 import logging
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, pairwise
 from typing import Literal, get_args
@@ -440,7 +441,7 @@ class SourceInfluence:
     """
 
     peer: int
-    direction: NDArray[np.float64]
+    direction: NDArray[np.float64] = field(repr=False)
     values: NDArray[np.float64]
     functional: str
 

@@ -611,8 +611,9 @@ def _check_bound_applies(dynamics: Dynamics, mixing: Mixing | None = None) -> No
         f"it was trained with {dynamics.uncovered}": bool(dynamics.uncovered),
         "its topology changed, which track_influence supports": dynamics.changing
         and mixing is None,
-        "the loss is not convex with a known smoothness": not dynamics.convex
-        or dynamics.smoothness is None,
+        "the loss, after any clipping, is not convex with a known smoothness": (
+            not dynamics.convex or dynamics.smoothness is None
+        ),
         "momentum carries influence in the optimizer state": dynamics.momentum > 0,
         f"{dynamics.optimizer} carries influence in its own state": dynamics.optimizer
         != "sgd",

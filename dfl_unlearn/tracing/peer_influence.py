@@ -41,8 +41,9 @@ def influence(
     """Return how a peer's data spread through the network during training.
 
     The mode ``leave_out`` keeps the other peers' weights in the objective, so that no
-    model changes before a message can have reached it. The function ``leave_out``
-    retrains, and so gives a whole peer's weight to the others.
+    model changes before a message can have reached it. In private training, it also
+    keeps the peer's noise. The function ``leave_out`` retrains, and so drops a whole
+    peer's noise and gives its weight to the others.
 
     ``leave_out`` and ``mixing_power`` work with every trainer, and ``dfl-unlearn list
     trainers --verbose`` shows which trainers support the other two modes.

@@ -96,16 +96,22 @@ class PeerRanking:
 
     @property
     def meaning(self) -> str:
-        """A sentence on what ``value`` is."""
+        """What ``value`` is, in words."""
         if self.on == "test":
             reading = "positive if its data help"
         else:
             reading = "positive if its data taught these labels"
-        return (
+        meaning = (
             f"A peer's value is the {self.loss_name} "
             f"({count_of(self.samples, 'sample')}) after retraining without its data, "
             f"minus that loss now; it is {reading}."
         )
+        if self.run.config.private is not None:
+            meaning += (
+                " That retraining also drops the peer's privacy noise, which can "
+                "outweigh its data, most of all for a small peer."
+            )
+        return meaning
 
     def to_frame(self) -> "pd.DataFrame":
         """Return ``value`` and ``distance`` in order, indexed by the peers' names.

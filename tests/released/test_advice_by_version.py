@@ -154,3 +154,17 @@ def test_a_variant_of_manif_smc_gets_the_settings_of_its_study(tmp_path, caplog)
     runs = map(dfl.load_run, (tmp_path / "cases").iterdir())
     assert expected in [load_outcomes(run)[0].protocol for run in runs]
     assert "manif-smc gets the settings of 0.6.0" in caplog.text
+
+
+@pytest.mark.parametrize("trainer", ["d-sgd", "dp-gossip"])
+def test_a_study_of_0_7_is_noted_if_noise_counted_as_influence(
+    trainer, tmp_path, monkeypatch
+):
+    study = STUDY | {"config": None, "trainer": trainer, "rounds": 3}
+    dfl.benchmark(
+        **study, protocols=["retrain"], metrics=["effective-spread"], folder=tmp_path
+    )
+    mark_as_written_by("0.7.0", tmp_path)
+    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
+    is_noted = any("privacy noise" in note for note in corrections(tmp_path))
+    assert is_noted == (trainer == "dp-gossip")

@@ -451,7 +451,7 @@ def test_a_replay_that_ends_elsewhere_is_an_error():
 
 def test_what_cannot_be_differentiated_is_refused():
     clipped = trained("softmax", "atc", clip_norm=0.5)
-    with pytest.raises(UnsupportedRequestError, match=r"clip_norm=0.5.*norm_bound"):
+    with pytest.raises(UnsupportedRequestError, match=r"clip_norm=0.5.*leave_out"):
         track_influence(clipped, 1)
     bare = trained("softmax", "atc", record=RecordPlan(parts=frozenset()))
     with pytest.raises(MissingRecordError, match="initial_state"):

@@ -173,14 +173,19 @@ class LocalData:
     ) -> "LocalData":
         """Return the data of all blocks; a copy only if samples are forgotten."""
         data = data.with_forgotten_replaced()
+        all_scales = _reserved_weights(data, config.peer_weighting, network)
+        scale = peer_objective_weights(data, config.peer_weighting, network)
+        if config.private is not None:
+            # An idle peer steps with empty batches, or its noise counts as influence.
+            scale = all_scales
         return cls(
             inputs=data.store.inputs,
             labels=config.faults.labels(data),
             offsets=data.offsets,
             keep=data.keep,
             counted=data.counted,
-            scale=peer_objective_weights(data, config.peer_weighting, network),
-            all_scales=_reserved_weights(data, config.peer_weighting, network),
+            scale=scale,
+            all_scales=all_scales,
             exact_mean=forms_exact_mean(config, network),
             blocks=np.arange(-(-data.n // config.block_peers)),
             unit=blocks_per_unit(data.sizes, config),

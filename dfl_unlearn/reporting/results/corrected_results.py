@@ -165,6 +165,15 @@ CORRECTIONS = (
     ),
     Correction(
         (0, 7),
+        "a peer's privacy noise counted as the influence of its data",
+        lambda x: (
+            x.training["trainer"].get("use") == "dp-gossip"
+            and x.trial.influence_mode == "leave_out"
+        ),
+        of_protocol=False,
+    ),
+    Correction(
+        (0, 7),
         "a classifier with a truncated loss was scored by its loss",
         lambda x: NO_CLASS_SCORES in x.manifest and x.has_own_model,
         of_protocol=False,
