@@ -123,9 +123,9 @@ class ForgetRequest:
             again up to it, the protocol is applied, and the remaining rounds follow on
             the retain set. Such an outcome cannot be continued or committed.
         by_index: Whether its numbers are known to be indices, and not names.
-        owner_name: The owner's name in the data, if ``backdoored`` or ``mislabelled``
-            made the request. Training puts named peers in the order of the graph, so
-            ``resolve`` finds the owner by this name.
+        peer_order: The peers' names in the data in which its owners were found, as by
+            ``backdoored`` or ``resolve``. Training puts named peers in the order of the
+            graph, and the request then follows its owners by these names.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest
@@ -154,7 +154,9 @@ class ForgetRequest:
     any_owner: bool = False
     round: int | None = None
     by_index: bool = field(default=False, compare=False, metadata={"derived": True})
-    owner_name: str = field(default="", compare=False, metadata={"derived": True})
+    peer_order: tuple[str, ...] = field(
+        default=(), compare=False, metadata={"derived": True}
+    )
 
     def __post_init__(self) -> None:
         """Validate everything that does not depend on the data."""
@@ -782,7 +784,7 @@ class ForgetRequest:
                     "one out"
                 )
             owners[number] = peer
-        return replace(self, peers=tuple(sorted(owners)))
+        return replace(self, peers=tuple(sorted(owners)), peer_order=())
 
     def looked_up(self, data: PeerData) -> "ForgetRequest":
         """Replace ids by sample indices, and a label by its class index.
@@ -797,8 +799,8 @@ class ForgetRequest:
         Raises:
             InvalidForgetSetError: If an id or the label is not in the data.
         """
-        if self.owner_name:
-            return self._with_owner_in(data.peer_names or ())
+        if self._is_of_another_order(data):
+            return self._in_order_of(data)
         if self.label is not None:
             return replace(
                 self, class_id=class_with_label(data, self.label), label=None
@@ -822,6 +824,7 @@ class ForgetRequest:
             items=local_indices(data, hit, owners),
             test_items=tuple(tests.tolist()),
             coalesced=_RECORDS if len(owners) > 1 else (),
+            peer_order=data.peer_names or (),
         )
         # A mean over no samples is undefined, so the peer is then forgotten as a whole.
         emptied = len(owners) == 1 and hit.sum() == data.retained[owners[0]]
@@ -842,7 +845,7 @@ class ForgetRequest:
             InvalidForgetSetError: If the forget set is empty or includes unknown or
                 already forgotten samples, or the retain set would be empty.
         """
-        if self.ids or self.owner_name or self.label is not None:
+        if self.ids or self.label is not None or self._is_of_another_order(data):
             return self.looked_up(data).resolve(data)
         if self.is_nothing and self.test_items:
             raise InvalidForgetSetError(
@@ -877,6 +880,8 @@ class ForgetRequest:
         for peer in self.peers:
             data.check_peer(peer)
         resolved = self if self.is_resolved else self._select_forget_set(data)
+        if not self.peers:
+            resolved = with_peer_order(resolved, data)
         for peer, rows in zip(resolved.peers, resolved.items, strict=False):
             _check_still_retained(data, peer, rows)
         size = resolved.size(data)
@@ -1003,12 +1008,20 @@ class ForgetRequest:
             )
         return self
 
-    def _with_owner_in(self, names: Sequence[str]) -> "ForgetRequest":
-        """Return the request with the index that ``owner_name`` has among ``names``."""
-        peers = self.peers
-        if names.count(self.owner_name) == 1:
-            peers = (names.index(self.owner_name),)
-        return replace(self, peers=peers, owner_name="")
+    def _is_of_another_order(self, data: PeerData) -> bool:
+        """Return whether the data have the peers of ``peer_order`` in other places."""
+        order, names = self.peer_order, data.peer_names or ()
+        if order == names[: len(order)] or self.names:
+            return False
+        is_known = all(peer < len(order) for peer in self.peers)
+        return is_known and len(set(order) & set(names)) == len(order)
+
+    def _in_order_of(self, data: PeerData) -> "ForgetRequest":
+        """Return the request with the indices that its owners have in the data."""
+        names = data.peer_names or ()
+        place = {name: peer for peer, name in enumerate(names)}
+        owners = [place[self.peer_order[peer]] for peer in self.peers]
+        return _with_owners_replaced(self, owners, names)
 
     def _reject_named_owners(self) -> None:
         """Reject owners given by name, which the data cannot resolve."""
@@ -1114,6 +1127,26 @@ class ForgetRequest:
 def _whole_peer_ids(count: int) -> tuple[str, ...]:
     """Return ``coalesced`` of ``whole_peers``; stored requests are known by it."""
     return tuple(f"whole-peer-{k + 1}" for k in range(count))
+
+
+def with_peer_order(request: ForgetRequest, data: PeerData) -> ForgetRequest:
+    """Return a request that still finds its owners after the data are reordered."""
+    return replace(request, peer_order=data.peer_names or ())
+
+
+def with_owners_named(request: ForgetRequest) -> ForgetRequest:
+    """Return a request that has a ``peer_order`` with names in place of indices."""
+    names = [request.peer_order[peer] for peer in request.peers]
+    return _with_owners_replaced(request, names, ())
+
+
+def _with_owners_replaced(
+    request: ForgetRequest, owners: Sequence[Any], order: tuple[str, ...]
+) -> ForgetRequest:
+    """Replace each owner by its entry in ``owners``, and sort them with their items."""
+    places = sorted(range(len(owners)), key=owners.__getitem__)
+    items = request.items and tuple(request.items[k] for k in places)
+    return replace(request, peers=tuple(sorted(owners)), items=items, peer_order=order)
 
 
 def local_indices(

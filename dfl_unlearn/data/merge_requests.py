@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.forget import ForgetRequest, local_indices
+from dfl_unlearn.data.forget import ForgetRequest, local_indices, with_peer_order
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 
@@ -63,7 +63,7 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
     if not chosen.any():
         return replace(looked_up[0], test_items=tests, request_id="")
     owners = tuple(np.unique(data.owner[chosen]).tolist())
-    return ForgetRequest(
+    merged = ForgetRequest(
         kind="samples",
         peers=owners,
         items=local_indices(data, chosen, owners),
@@ -73,3 +73,7 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
         coalesced=tuple(names),
         test_items=tests,
     ).resolve(data)
+    # An index that a user gave counts the graph's nodes, whatever the data's order.
+    if all(one.peer_order or not one.peers for one in requests):
+        return with_peer_order(merged, data)
+    return merged

@@ -20,7 +20,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.data.backdoor_trigger import Backdoor, Trigger
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, with_peer_order
 from dfl_unlearn.data.input_layout import require_one_input
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.rng import RngTree
@@ -85,7 +85,7 @@ def mislabelled(
     shift = torch.from_numpy(shifts[list(request.items[0])])
     labels[index] = (labels[index] + shift) % data.num_classes
     poisoned = _with_poisoned_store(data, data.store.inputs, labels, "mislabelled")
-    return poisoned, _with_owner_name(request, data)
+    return poisoned, with_peer_order(request, data)
 
 
 def backdoored(
@@ -192,14 +192,7 @@ def backdoored(
     if data.backdoor is not None:
         backdoor = data.backdoor.followed_by(backdoor)
     poisoned = replace(poisoned, backdoor=backdoor, recipe=recipe)
-    return poisoned, _with_owner_name(request, data)
-
-
-def _with_owner_name(request: ForgetRequest, data: "PeerData") -> ForgetRequest:
-    """Return a request that still finds its owner after the peers are reordered."""
-    if data.peer_names is None:
-        return request
-    return replace(request, owner_name=data.peer_names[request.requester])
+    return poisoned, with_peer_order(request, data)
 
 
 def _draw_poison_indices(

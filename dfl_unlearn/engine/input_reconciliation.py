@@ -72,7 +72,9 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         return topology, data
     shared = count_matching_peer_names(data, labels)
     if shared == data.n:
-        return topology, data.arranged(labels)
+        arranged = data.arranged(labels)
+        _warn_of_moved_planters(data, arranged)
+        return topology, arranged
     numbers = tuple(map(str, range(data.n)))
     if labels == numbers:
         return replace(topology, labels=tuple(map(as_label, names))), data
@@ -94,6 +96,34 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         validate.safe_repr(labels[0]),
     )
     return topology, data
+
+
+def _warn_of_moved_planters(given: PeerData, arranged: PeerData) -> None:
+    """Warn if the index that ``backdoored`` took for a peer now means another one."""
+    if given.backdoor is None or arranged is given:
+        return
+    before, after = given.peer_names or (), arranged.peer_names or ()
+    planted = np.isin(given.origin, given.backdoor.poisoned)
+    for peer in np.unique(given.owner[planted]).tolist():
+        if before[peer] != after[peer]:
+            _log.warning(
+                "data: the backdoor's peer %d, %s, is peer %d in the order of the "
+                "graph; in a request, give its name",
+                peer,
+                validate.safe_repr(before[peer]),
+                after.index(before[peer]),
+            )
+
+
+def warn_of_state_order(names: tuple[str, ...] | None, arranged: PeerData) -> None:
+    """Warn that imported models follow the graph, if the data had other ``names``."""
+    if names != arranged.peer_names:
+        _log.warning(
+            "states: are taken in the order of the graph, %s, and not in that of the "
+            "data, %s; list them in the first order",
+            validate.safe_repr(arranged.peer_names),
+            validate.safe_repr(names),
+        )
 
 
 def owner_refusal(data: PeerData, model: object) -> UnsupportedModelError | None:

@@ -51,6 +51,7 @@ from dfl_unlearn.engine.input_reconciliation import (
     float_labels_to_classes,
     match_peer_names,
     topology_after_request,
+    warn_of_state_order,
 )
 from dfl_unlearn.engine.joins import UNDATED, Join, Stage, training_stages
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
@@ -300,10 +301,13 @@ class TrainedRun:
             model: The model, likewise.
             states: One ``state_dict`` of the module per peer; or one row of parameters
                 per peer, shape ``(N, P)``; or a ``.npz`` or ``.safetensors`` file with
-                the one array ``params``, or a ``.npy``.
-            config: Settings for any further training; its seed determines all further
-                randomness. ``R2d(start="proximal")`` takes it as the recipe by which a
-                single model was trained.
+                the one array ``params``, or a ``.npy``. They are in the order of the
+                graph's nodes, even if the data name their peers in another order.
+            config: Settings for any further training, including the retraining that
+                protocols are compared with. The default is too short for most models,
+                so pass your own training or ``converging(data, model)``. Its seed
+                determines all further randomness. ``R2d(start="proximal")`` takes it
+                as the recipe by which a single model was trained.
 
         Returns:
             The run.
@@ -315,7 +319,9 @@ class TrainedRun:
         config = config if config is not None else SimulationConfig()
         validate.of_type(PeerData, data=data)
         validate.of_type(SimulationConfig, config=config)
+        names = data.peer_names
         topology, data = match_peer_names(as_topology(topology, n=data.n), data)
+        warn_of_state_order(names, data)
         data = float_labels_to_classes(model, data)
         model = as_model(model, data)
         check_owners(data, model)
@@ -325,7 +331,7 @@ class TrainedRun:
         listed = isinstance(states, list | tuple) and states
         if listed and all(isinstance(own, Mapping) for own in listed):
             states = torch.stack([model.from_state_dict(own).cpu() for own in listed])
-        why = "a list with one state dict per peer, or the path of a file"
+        why = "a list with one state dict per peer, in the graph's order, or a path"
         validate.of_type(Tensor, why=f"or {why}", states=states)
         assert isinstance(states, Tensor)
         if not states.is_floating_point():

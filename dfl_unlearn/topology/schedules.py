@@ -1,5 +1,6 @@
 """Topology schedules: the edges and weights that each gossip round uses."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar
@@ -18,6 +19,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.mixing import Stochastic
+from dfl_unlearn.topology.readers.edge_arrays import warn_ambiguous_input
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 
 schedules: Registry[TopologySchedule] = Registry(
@@ -176,6 +178,22 @@ class OnePeerExponential(ChangingNetwork):
         )
 
 
+def _warn_of_other_order(rounds: Sequence[Topology], topology: Topology) -> None:
+    """Warn if a round's topology has the run's peers in another order."""
+    names = topology.labels
+    if any(each.labels != names and {*each.labels} == {*names} for each in rounds):
+        warn_of_ignored_names()
+
+
+def warn_of_ignored_names() -> None:
+    """Warn that a schedule pairs the nodes of its graphs with the peers by position."""
+    warn_ambiguous_input(
+        "schedule: the names of a round's nodes are ignored, and its i-th node is peer "
+        "i; number them as in the run's graph, e.g. with "
+        "networkx.relabel_nodes(graph, topology.peer_index)"
+    )
+
+
 def resolve_schedule(
     schedule: TopologySchedule | None, topology: Topology, seed: int
 ) -> TopologySchedule:
@@ -202,4 +220,8 @@ def resolve_schedule(
             f"config.schedule: must have {topology.n} peers, got {schedule.n}; make it "
             "for the peers of the topology"
         )
+    if isinstance(schedule, TopologySequence):
+        _warn_of_other_order(schedule.topologies, topology)
+    elif isinstance(schedule, Constant):
+        _warn_of_other_order([schedule.topology], topology)
     return schedule

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.failures.fault_models import fault_models
+from dfl_unlearn.engine.failures.fault_models import BY_INDEX, fault_models
 from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
@@ -43,7 +43,7 @@ class ByzantineAttack:
         validate.of_type(tuple, why="e.g. (0, 5)", peers=self.peers)
         for k, peer in enumerate(self.peers):
             named: dict[str, Any] = {f"peers.{k}": peer}
-            validate.integer(at_least=0, **named)
+            validate.integer(at_least=0, why=BY_INDEX, **named)
         object.__setattr__(self, "peers", tuple(map(int, self.peers)))
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(

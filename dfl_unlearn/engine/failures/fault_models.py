@@ -16,6 +16,8 @@ Event = Literal["up", "down", "leave", "crash"]
 
 LAST_ROUND = 10_000_000
 """The largest round that a fault model may refer to."""
+BY_INDEX = "give the peer's position among the graph's nodes, counted from 0"
+"""The remedy for a fault model's invalid peer."""
 _OLDEST = 64  # maximum staleness in rounds; each costs one more copy of the state
 
 
@@ -129,7 +131,7 @@ class ScheduledChurn:
             when: dict[str, Any] = {f"events.{k}.0": event[0]}
             whose: dict[str, Any] = {f"events.{k}.1": event[1]}
             validate.integer(at_least=0, at_most=LAST_ROUND, **when)
-            validate.integer(at_least=0, **whose)
+            validate.integer(at_least=0, why=BY_INDEX, **whose)
             validate.one_of(
                 ("up", "down", "leave", "crash"), **{f"events.{k}.2": event[2]}
             )
@@ -289,7 +291,7 @@ class NetworkSplit:
         validate.integer(end=self.end, at_least=self.start + 1, at_most=LAST_ROUND)
         for k, peer in enumerate(self.peers):
             named: dict[str, Any] = {f"peers.{k}": peer}
-            validate.integer(at_least=0, **named)
+            validate.integer(at_least=0, why=BY_INDEX, **named)
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
                 f"peers: must name each peer of one side once, got "

@@ -5,7 +5,7 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.engine.training.setting_keywords import given_settings
-from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ProtocolCrashError
+from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.experiment import build_parts, resolved_requests
 from dfl_unlearn.experiment.config_files import lacks_size, peers_in_table
@@ -54,7 +53,6 @@ from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
 from dfl_unlearn.simulation.simulator import plan_training
-from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.algorithm_release import (
@@ -337,10 +335,8 @@ def benchmark_points(
     axes |= varied
     if request is not None:
         requests = named_values("request", request)
-        requests = [
-            (name, _following_owner(_request(one), given["topology"], given["data"]))
-            for name, one in requests
-        ]
+        requests = [(name, _request(one)) for name, one in requests]
+        tables.graphs = [graph for _, graph in given["topology"]]
         axes[REQUEST] = _tables(tables, REQUEST, requests)
         axes[PROTOCOL] = _tables(tables, PROTOCOL, _protocols(protocols))
     rest = {
@@ -441,24 +437,6 @@ def _protocols(given: Any) -> Named:
         (name, one if isinstance(one, Mapping | type) else as_protocol_instance(one))
         for name, one in named
     ]
-
-
-def _following_owner(request: Any, topologies: Named, datasets: Named) -> Any:
-    """Name a poisoning's owner in its request, if a graph gives it another index."""
-    # A request's table has either the index or the name. The index stays where it is
-    # right, because it enters the names of stored cases.
-    if not isinstance(request, ForgetRequest) or not request.owner_name:
-        return request
-    for (_, graph), (_, data) in product(topologies, datasets):
-        if not isinstance(data, PeerData):
-            continue
-        source = graph.get("use") if isinstance(graph, Mapping) else graph
-        with suppress(DflUnlearnError):  # other names, or an error that comes later
-            arranged = data.arranged(as_topology(source, n=data.n).labels)
-            if request.looked_up(arranged).peers != request.peers:
-                owners: tuple[Any, ...] = (request.owner_name,)
-                return replace(request, peers=owners, owner_name="")
-    return request
 
 
 def _request(given: Any) -> ForgetRequest | Mapping[str, Any]:

@@ -6,6 +6,7 @@ and models become references, and metrics become names; these objects are kept b
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from dfl_unlearn._core.picture_text import encode_picture
 from dfl_unlearn._core.settings_serialization import field_default, settings_to_dicts
 from dfl_unlearn._core.tuning_record import tuning_entry
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, with_owners_named
 from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import trainers
@@ -71,11 +72,15 @@ _TYPES: Mapping[str, tuple[type, ...]] = {
 
 
 class ObjectTables:
-    """Converts values to tables, and collects in ``objects`` what those refer to."""
+    """Converts values to tables, and collects in ``objects`` what those refer to.
+
+    Set ``graphs`` to the study's topologies before converting its requests.
+    """
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
         """Start with the objects of earlier conversions."""
         self.objects = dict(objects)
+        self.graphs: Sequence[Any] = ()
         self._names: dict[int, tuple[object, str]] = {}
 
     def convert(self, keys: Sequence[str], value: Any, name: str = "") -> Any:
@@ -98,7 +103,7 @@ class ObjectTables:
             single = isinstance(value, ForgetRequest) or hasattr(value, "unlearn")
             return self.convert(keys, [value]) if single else to_json_value(value)
         if isinstance(value, ForgetRequest):
-            return _request_table(value)
+            return _request_table(_following_owners(value, self.graphs))
         if keys[0] == "unlearning" and len(keys) == 2:
             if isinstance(value, str):
                 return {"use": value}
@@ -168,6 +173,23 @@ def _plain_value(keys: Sequence[str], value: Any) -> Any:
             "pass an instance, e.g. model=Net()"
         )
     return plain
+
+
+def _following_owners(request: ForgetRequest, graphs: Sequence[Any]) -> ForgetRequest:
+    """Name a request's owners if they come from data that a graph will reorder."""
+    # A request's table has either indices or names. The indices stay where they are
+    # right, because they enter the names of stored cases.
+    order = request.peer_order
+    if not order or request.names:
+        return request
+    for graph in graphs:
+        source = graph.get("use") if isinstance(graph, Mapping) else graph
+        with suppress(DflUnlearnError):  # other names, or an error that comes later
+            topology = as_topology(source, n=len(order))
+            places = [topology.peer_index(name) for name in order]
+            if any(places[peer] != peer for peer in request.peers):
+                return with_owners_named(request)
+    return request
 
 
 def _request_table(request: ForgetRequest) -> dict[str, Any]:

@@ -158,18 +158,26 @@ class Sweep:
         return h.table(f"Sweep {self.name!r} ({self.mode})", ["axis", "values"], rows)
 
     def _convert_objects(self) -> None:
-        tables, axes = ObjectTables(self.objects), {}
-        if isinstance(self.base, Mapping):
-            object.__setattr__(self, "base", tables.convert((), self.base))
+        tables = ObjectTables(self.objects)
         names = dict(self.names)
-        for axis, given in dict(self.axes).items():
-            keys, values = parse_axis_paths(str(axis))[0], given
-            if isinstance(given, Mapping) and not is_range(given, self.mode):
-                names[str(axis)], values = list(map(str, given)), given.values()
-            if is_list(values):
-                values = listed(f"axes: {axis}", values, ConfigError)
-                values = [tables.convert(keys, value) for value in values]
-            axes[str(axis)] = to_json_value(values)
+        lists: dict[str, list[Any]] = {}
+        axes = {str(axis): given for axis, given in dict(self.axes).items()}
+        for axis, values in axes.items():
+            if isinstance(values, Mapping) and not is_range(values, self.mode):
+                names[axis] = list(map(str, values))
+                lists[axis] = listed(f"axes: {axis}", values.values(), ConfigError)
+            elif is_list(values):
+                lists[axis] = listed(f"axes: {axis}", values, ConfigError)
+        tables.graphs = lists.get("topology", [])
+        if isinstance(self.base, Mapping):
+            if "topology" in self.base:
+                tables.graphs = [*tables.graphs, self.base["topology"]]
+            object.__setattr__(self, "base", tables.convert((), self.base))
+        for axis in axes:
+            keys = parse_axis_paths(axis)[0]
+            if axis in lists:
+                axes[axis] = [tables.convert(keys, value) for value in lists[axis]]
+            axes[axis] = to_json_value(axes[axis])
         object.__setattr__(self, "axes", axes)
         object.__setattr__(self, "names", names)
         object.__setattr__(self, "objects", tables.objects)

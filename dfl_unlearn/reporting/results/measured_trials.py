@@ -167,7 +167,14 @@ def _reference_shares_noise(view: ResultsView, outcome: Outcome) -> bool:
 
 def _unconverged_note(run: TrainedRun, sign: str) -> Note:
     remedy = f"train for more than {run.config.rounds:,} rounds"
-    if not has_default_steps(run.config, run.data, run.model):
+    if run.history is None and not run.state.round:  # the models were imported
+        remedy = (
+            "retraining follows the config of from_states, so pass your own training "
+            "there, or config=converging(data, model)"
+        )
+    elif run.config.faults.liars(run.data):
+        remedy += ", which need not help while a Byzantine peer attacks"
+    elif not has_default_steps(run.config, run.data, run.model):
         remedy = (
             "train for more rounds, with the default training: leave out config and "
             "local or, in an experiment, set training.converge = true"
@@ -175,7 +182,7 @@ def _unconverged_note(run: TrainedRun, sign: str) -> Note:
     return Note.advising(
         UNCONVERGED,
         f"Training had not converged: {sign}.",
-        "Any improvement here comes from further training, not from unlearning; "
+        "An improvement here may come from further training, not from unlearning; "
         f"{remedy}.",
     )
 

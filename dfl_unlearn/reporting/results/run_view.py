@@ -328,7 +328,9 @@ class ResultsView:
             The exact derivative if it is cheap; else the norm bound if training
             recorded it and it is not vacuous; else the mixing-matrix estimate.
         """
-        source = self.source_peer if request is None else request.requester
+        source = self.source_peer
+        if request is not None:
+            source = request.numbered(self.topology).looked_up(self.run.data).requester
         if source not in self._trace_cache:
             trace = with_network_changes(self._trace(source), self.run)
             self._trace_cache[source] = trace

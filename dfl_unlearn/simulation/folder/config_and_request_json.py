@@ -153,7 +153,7 @@ def request_to_dict(request: ForgetRequest) -> dict[str, Any]:
     values = stored_fields(request)
     values.pop("by_index", None)  # every stored request is by index
     values.pop("any_owner", None)
-    values.pop("owner_name", None)
+    values.pop("peer_order", None)
     if request.about_graph:
         return values
     return {name: values[name] for name in values if name not in _OF_GRAPHS}

@@ -17,6 +17,7 @@ from scipy.sparse import coo_array, csr_array
 from scipy.sparse.csgraph import connected_components
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn._core.run_size_limits import (
     EDGES,
     MAX_ROUNDS,
@@ -27,7 +28,12 @@ from dfl_unlearn._core.run_size_limits import (
 from dfl_unlearn.errors import InvalidArgumentError, InvalidMixingMatrixError
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.mixing import Stochastic
-from dfl_unlearn.topology.schedules import Constant, TopologySequence, schedules
+from dfl_unlearn.topology.schedules import (
+    Constant,
+    TopologySequence,
+    schedules,
+    warn_of_ignored_names,
+)
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 from dfl_unlearn.topology.time_varying.round_topology import (
     Network,
@@ -113,12 +119,18 @@ class ListedNetworks(ChangingNetwork):
         validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
         numbers: dict[str, int] = {}
         order, links = [], 0
+        is_named = False
         for t in range(rounds):
-            text = _serialize_topology(function(t), f"schedule({t})")
+            network = function(t)
+            if isinstance(network, Topology) and has_names(network.labels):
+                is_named = True
+            text = _serialize_topology(network, f"schedule({t})")
             if text not in numbers:
                 links += text.count(" ") + 1
                 check_limit(_LINKS, links, "schedule")
             order.append(numbers.setdefault(text, len(numbers)))
+        if is_named:
+            warn_of_ignored_names()
         return cls(networks=tuple(numbers), order=tuple(order))
 
     @property
