@@ -4,6 +4,7 @@ import json
 import tarfile
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
@@ -99,6 +100,20 @@ def test_a_study_of_0_7_is_noted_only_with_several_backdoors(
     monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
     noted = ["last backdoor" in note for note in corrections(tmp_path)]
     assert noted == [True] * (len(planters) - 1)
+
+
+@pytest.mark.parametrize("graph", ["ring", nx.path_graph("cadb")])
+def test_a_poisoned_study_of_0_7_is_noted_only_on_a_named_graph(
+    graph, tmp_path, monkeypatch
+):
+    digits = dfl.PeerData.load("digits", peers=4)
+    peers = {name: digits.local(i) for i, name in enumerate("abcd")}
+    data = dfl.PeerData.from_tensors(peers, test=digits.test)
+    planted = {"trigger": dfl.Trigger(size=2), "target": 0, "fraction": 0.2}
+    data, request = dfl.backdoored(data, peer=1, **planted)
+    study = {"topology": graph, "data": data, "peers": None, "request": request}
+    notes = noted_as_0_7(tmp_path, monkeypatch, **study)
+    assert ["hit another peer" in note for note in notes] == [True] * (graph != "ring")
 
 
 def noted_as_0_7(folder, monkeypatch, **study):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from dfl_unlearn import __version__
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.evaluation.refutation import (
     PARAMETER_DISTANCE,
     TWIN_METRICS,
@@ -27,6 +28,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     written_by,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING
 
 T = TypeVar("T", bound=Trial)
@@ -92,6 +94,17 @@ class StoredResult:
     def has_own_model(self) -> bool:
         """Whether the model is a user's module, a GNN or a language model."""
         return self.manifest["model"] is None
+
+    @property
+    def may_have_moved_planter(self) -> bool:
+        """Whether samples of poisoned data were requested on a user's named graph."""
+        data, graph = self.manifest["data"], self.manifest["topology"]
+        name = data.get("about", {}).get("name", "")
+        is_poisoned = "backdoored" in name or "mislabelled" in name
+        # Reordering drops the recipe, and a built-in graph takes the data's names.
+        if not is_poisoned or data.get("recipe") or graph.get("name") in topologies:
+            return False
+        return self.trial.kind == "samples" and has_names(graph["labels"])
 
     @property
     def reads_texts(self) -> bool:
@@ -170,6 +183,13 @@ CORRECTIONS = (
             x.training["trainer"].get("use") == "dp-gossip"
             and x.trial.influence_mode == "leave_out"
         ),
+        of_protocol=False,
+    ),
+    Correction(
+        (0, 7),
+        "the request of backdoored or mislabelled hit another peer if the data named "
+        "their peers in another order than the graph",
+        lambda x: x.may_have_moved_planter,
         of_protocol=False,
     ),
     Correction(
