@@ -22,6 +22,7 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import sync_folder
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.accounting.ledger.entries import TRAINING
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -41,7 +42,6 @@ from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.engine.training.privacy_spending import (
-    TRAINING,
     spend_training_privacy_budget,
     with_storable_record_parts,
 )

@@ -46,6 +46,8 @@ NoisePurpose = Literal["unlearn-noise", "train-noise"]
 NOISE_PURPOSES: tuple[NoisePurpose, ...] = get_args(NoisePurpose)
 EVERYONE = "*"
 """Owner id of releases that are differentially private for every sample."""
+TRAINING = "training"
+"""Request id under which training appears in the ledger."""
 START = "0" * 64
 _ROUNDING = 1e-6  # relative; constants may be computed from float32 values
 

@@ -44,6 +44,7 @@ from dfl_unlearn.accounting.ledger.composition import (
 from dfl_unlearn.accounting.ledger.entries import (
     EVERYONE,
     START,
+    TRAINING,
     Attempt,
     EntryState,
     LedgerEntry,
@@ -803,8 +804,11 @@ class PrivacyLedger:
                 if new.owner == EVERYONE:  # retraining would spend even more
                     remedy = "train for fewer rounds"
                     remedy += ", serve requests with dp-gossip" * bool(spent)
+                spender = f"request {new.request_id}"
+                if (new.owner, new.request_id) == (EVERYONE, TRAINING):
+                    spender = "private training"
                 raise PrivacyBudgetExceededError(
-                    f"request {new.request_id} needs ε={round_up(total, 4):g} in total "
+                    f"{spender} needs ε={round_up(total, 4):g} in total "
                     f"at δ={delta:g} for owner {new.owner} and observer {one[:80]}, "
                     f"budget {cap:g} (spent {spent:g}). Nothing was sent; {remedy}, "
                     "or start a run with a larger budget"

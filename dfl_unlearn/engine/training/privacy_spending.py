@@ -8,16 +8,13 @@ from dfl_unlearn.accounting.certified_release import (
     is_without_noise,
     record_release_without_noise,
 )
-from dfl_unlearn.accounting.ledger.entries import EVERYONE
+from dfl_unlearn.accounting.ledger.entries import EVERYONE, TRAINING
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
 from dfl_unlearn.rng import RngTree
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import SimulationConfig
-
-TRAINING = "training"
-"""Request id under which training appears in the ledger."""
 
 
 def spend_training_privacy_budget(

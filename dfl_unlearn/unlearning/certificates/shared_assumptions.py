@@ -8,7 +8,7 @@ import numpy as np
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.certified_release import is_without_noise
-from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
+from dfl_unlearn.accounting.ledger.entries import EVERYONE, TRAINING, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
@@ -20,7 +20,6 @@ from dfl_unlearn.engine.messages.transport import (
 )
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
-from dfl_unlearn.engine.training.privacy_spending import TRAINING
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology

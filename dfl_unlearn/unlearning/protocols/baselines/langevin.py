@@ -326,5 +326,6 @@ def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
 def _not_contractive_error(got: str, needed: str) -> SensitivityUnprovenError:
     return SensitivityUnprovenError(
         f"run: must be proven to contract for Langevin rounds, got one with "
-        f"{got}; train with {needed}, or use dp-gossip with rounds=0"
+        f"{got}; train with {needed} (the docstring of Langevin lists all "
+        "conditions), or use dp-gossip with rounds=0"
     )
