@@ -39,3 +39,49 @@ def test_figures_count_the_samples_of_a_request():
     for where in {"forget.0": "indices=[0, 2]"}, {"indices": "[0, 2]"}:
         frame = result.plot(name="lines", axis="rounds", where=where).frame()
         assert set(frame["forget.0"].dropna()) == {"2 samples of peer 1"}
+
+
+@pytest.fixture(scope="module")
+def groups():
+    """Requests of three sizes, after one private training on two topologies."""
+    requests = [dfl.ForgetRequest.samples(1, x) for x in ([4], [0, 2], [1, 3, 5])]
+    study = STUDY | {"trainer": dfl.DpGossip(noise_multiplier=2), "seeds": [0]}
+    study |= {"request": requests, "protocols": ["dp-gossip"]}
+    return dfl.benchmark(["ring", "star"], **study)
+
+
+def test_the_name_request_stands_for_the_axis_of_requests(groups):
+    sizes = [f"{size} of peer 1" for size in ("1 sample", "2 samples", "3 samples")]
+    figure = groups.plot(name="lines", axis="topology", overlay="request")
+    assert len(figure.axes) == 1
+    assert list(legend_of(figure))[:3] == sizes
+    for wanted, shown in (sizes[1], sizes[1:2]), ("r0", sizes):
+        figure = groups.plot(name="lines", axis="request", where={"request": wanted})
+        assert list(figure.frame()["forget.0"].dropna().unique()) == shown
+
+
+def test_a_plot_selects_a_request_by_the_words_that_it_shows():
+    requests = [dfl.ForgetRequest.whole_peer(peer) for peer in ("hub", "leaf")]
+    study = STUDY | {"request": requests, "protocols": ["fine-tune"], "seeds": [0]}
+    result = dfl.benchmark(["star", "path"], **study)
+    frame = result.plot(name="lines", where={"request": "peer=leaf"}).frame()
+    assert set(frame["forget.0"].dropna()) == {"peer=leaf"}
+    where = {"request": "peer leaf"}
+    settings = set(result.plot(name="comparison", where=where).frame()["setting"])
+    assert settings == {f"{name}: forgetting peer leaf" for name in ("star", "path")}
+
+
+def test_an_epsilon_that_grows_with_the_request_is_not_blamed_on_training(groups):
+    caption = groups.plot(name="privacy-utility").caption
+    assert "its points share the settings of training" in caption
+    assert "try a wider" not in caption
+
+
+def test_figures_name_the_component_that_lacks_an_axis():
+    trainers = [dfl.DSgd(), dfl.ChocoSgd(share=0.1), dfl.ChocoSgd(share=0.5)]
+    result = dfl.benchmark(["ring", "star"], trainer=trainers, seeds=[0], **STUDY)
+    keys = legend_of(result.plot(name="lines", axis="share"))
+    assert "training, trainer = d-sgd, no share" in keys
+    caption = result.plot(name="heat", axes=["share", "topology"]).caption
+    assert "no share are not drawn (training, trainer = d-sgd)." in caption
+    assert "not drawn" not in result.plot(name="heat").caption

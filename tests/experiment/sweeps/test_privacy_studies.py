@@ -43,7 +43,10 @@ def without_privacy(result):
 
 
 PLOTS = [
-    ({"name": "lines", "axis": "noise_multiplier"}, "training, no noise multiplier"),
+    (
+        {"name": "lines", "axis": "noise_multiplier"},
+        "training, trainer = default, no noise multiplier",
+    ),
     ({"name": "privacy-utility"}, "training, not private"),
 ]
 

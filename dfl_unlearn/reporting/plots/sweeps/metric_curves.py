@@ -42,6 +42,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, Sw
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     HeatGrids,
     heat_map_grids_by_protocol,
+    missing_from_heat_map,
     overlay_along,
     protocol_curves_along_axis,
     shown_lines,
@@ -188,6 +189,7 @@ def heat(
     bar.outline.set_visible(False)
     resize(figure, width, down * tall + below + scale_length_to_font(0.5))
     _add_caption(figure, [bar.ax], sweep, metric, axes)
+    add_caption(figure, *missing_from_heat_map(sweep, lines, axes))
     keep_rows(
         figure,
         lambda: (

@@ -90,6 +90,8 @@ def _reason(points: Sequence[SummaryLine]) -> str:
         return "its certificate has the same ε in every case" if points[1:] else ""
     protocol = points[0].group[1].partition(" ")[0]
     if protocol in BASELINES:  # its references are noisy too
+        if _have_same_training(points):
+            return "its points share the settings of training, and so its noise"
         return "private training scores alike in this range; try a wider one"
     if not any(noise):
         return "it adds no noise here"
@@ -104,6 +106,11 @@ def _reason(points: Sequence[SummaryLine]) -> str:
         "its noise (standard deviation up to {noise:.2g}) is too small to change the "
         "final score; try smaller ε"
     )
+
+
+def _have_same_training(points: Sequence[SummaryLine]) -> bool:
+    axes = [axis for axis in points[0].setting if "training" in axis or axis == "sweep"]
+    return all(len({point.setting[axis] for point in points}) == 1 for axis in axes)
 
 
 def _is_ruined(point: SummaryLine) -> bool:

@@ -22,7 +22,7 @@ def table_styles(table: BenchmarkTable) -> dict[str, MethodStyle]:
 
 def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
     """Return the settings and methods that pass a filter, with their reference rows."""
-    where = with_full_names(table.view, where)
+    where = with_full_names(table.view, where, keep=["request"])  # a table words these
     named = [d for d in (table.view.dimensions if where else ()) if d.name in where]
     settings = [
         {d.name: block.value(d, row) for d in named}

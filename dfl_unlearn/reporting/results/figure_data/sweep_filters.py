@@ -35,8 +35,10 @@ def full_axis_name(name: str, axes: Sequence[str]) -> str:
 
 def axis_or_dimension(view: SweepView, name: str) -> str:
     """Return the axis that a name stands for, else the dimension, else the name."""
+    if name == "request":
+        return _axis_of_requests(view)
     axis = full_axis_name(name, view.axes)
-    if axis in (*view.axes, "sweep", "protocol", "request"):
+    if axis in (*view.axes, "sweep", "protocol"):
         return axis
     meant = [d for d in view.dimensions if name in (d.name, d.path)]
     meant = meant or [
@@ -50,10 +52,38 @@ def axis_or_dimension(view: SweepView, name: str) -> str:
     return meant[0].path if meant[0].path in view.axes else meant[0].name
 
 
-def with_full_names(view: SweepView, where: Where) -> dict[str, Any]:
-    """Return a filter whose keys are those of ``axis_or_dimension``."""
+def _request_ids(view: SweepView) -> set[str]:
+    return {attempt.request for own in view.attempts.values() for attempt in own}
+
+
+def _axis_of_requests(view: SweepView) -> str:
+    """Return the axis that varies the cases' only request, or else ``request``.
+
+    The latter tells the successive requests of one case apart, by their ids.
+    """
+    axes = [axis for axis in view.axes if axis.partition(".")[0] == "forget"]
+    if len(axes) == 1 and len(_request_ids(view)) == 1:
+        return axes[0]
+    return "request"
+
+
+def _filtered_axis(view: SweepView, name: str, given: Any) -> str:
+    """Return what a condition selects from; a request may also be given by its id."""
+    wanted = given if isinstance(given, list | tuple) else [given]
+    if name == "request" and _request_ids(view).issuperset(map(str, wanted)):
+        return name
+    return axis_or_dimension(view, name)
+
+
+def with_full_names(
+    view: SweepView, where: Where, *, keep: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Return a filter whose keys are those of ``axis_or_dimension``, or of ``keep``."""
     validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
-    named = {axis_or_dimension(view, key): x for key, x in (where or {}).items()}
+    named = {
+        key if key in keep else _filtered_axis(view, key, given): given
+        for key, given in (where or {}).items()
+    }
     return {axis: _as_in_view(view, axis, given) for axis, given in named.items()}
 
 

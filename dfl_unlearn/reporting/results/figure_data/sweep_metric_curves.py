@@ -166,6 +166,18 @@ def heat_map_grids_by_protocol(
     return HeatGrids(across, up, lines[0].unit, grids, claims)
 
 
+def missing_from_heat_map(
+    sweep: SweepLines, lines: Sequence[SummaryLine], axes: Sequence[str]
+) -> Iterator[str]:
+    """Yield a sentence for each axis that some results lack, so they have no cell."""
+    for axis in axes:
+        lacking = [line for line in lines if _lacks(sweep, line, axis)]
+        names = dict.fromkeys(_name_without(sweep, line, axis) for line in lacking)
+        if lacking:
+            listed = "; ".join(filter(None, names)) or "see the table"
+            yield f"Results with no {sweep.axis_name(axis)} are not drawn ({listed})."
+
+
 def _lacks(sweep: SweepLines, line: SummaryLine, axis: str) -> bool:
     return axis in sweep.dimensions and line.setting[axis] == ""
 
@@ -248,11 +260,28 @@ def _level_curves(
     """Yield a curve without coordinates for each result that lacks the dimension."""
     by = distinguishing_axes(lines, [], other_axes(sweep))
     for line in lines:
-        setting = format_axis_values(
-            map(sweep.axis_name, by), (line.setting[name] for name in by)
-        )
-        words = line.setting["protocol"], setting, f"no {sweep.axis_name(axis)}"
-        yield SweepCurve(", ".join(filter(None, words)), (), (line,), world)
+        name = _name_without(sweep, line, axis, by)
+        words = filter(None, (name, f"no {sweep.axis_name(axis)}"))
+        yield SweepCurve(", ".join(words), (), (line,), world)
+
+
+def _name_without(
+    sweep: SweepLines, line: SummaryLine, axis: str, by: Sequence[str] = ()
+) -> str:
+    """Name a result that lacks a dimension, by its protocol and the settings ``by``.
+
+    It also names the component that lacks it, such as a ring among random graphs.
+    """
+    dimension = sweep.dimensions[axis]
+    component = f"{dimension.path.rpartition('.')[0]}.use"
+    names = list(by)
+    is_named = dimension.is_of_protocol or component in names
+    if component in sweep.dimensions and not is_named:
+        names.insert(0, component)
+    setting = format_axis_values(
+        map(sweep.axis_name, names), (line.setting[name] for name in names)
+    )
+    return ", ".join(filter(None, (line.setting["protocol"], setting)))
 
 
 def _axis_scale(
