@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._moved import MOVED, keep_old_paths
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 keep_old_paths()
 
