@@ -84,9 +84,7 @@ def test_a_study_is_silent_unless_a_correction_of_its_version_applies(tmp_path):
 
 
 @pytest.mark.parametrize("planters", [(1,), (1, 3)])
-def test_a_study_of_0_7_is_noted_only_with_several_backdoors(
-    planters, tmp_path, monkeypatch
-):
+def test_a_study_of_0_7_is_noted_only_with_several_backdoors(planters, tmp_path):
     data, requests = dfl.PeerData.load("digits", peers=4), []
     for peer in planters:
         planted = {"trigger": dfl.Trigger(size=2), "target": peer, "fraction": 0.5}
@@ -97,56 +95,48 @@ def test_a_study_of_0_7_is_noted_only_with_several_backdoors(
         **study, protocols=["fine-tune"], metrics=["attack-success"], folder=tmp_path
     )
     mark_as_written_by("0.7.0", tmp_path)
-    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
     noted = ["last backdoor" in note for note in corrections(tmp_path)]
     assert noted == [True] * (len(planters) - 1)
 
 
 @pytest.mark.parametrize("graph", ["ring", nx.path_graph("cadb")])
-def test_a_poisoned_study_of_0_7_is_noted_only_on_a_named_graph(
-    graph, tmp_path, monkeypatch
-):
+def test_a_poisoned_study_of_0_7_is_noted_only_on_a_named_graph(graph, tmp_path):
     digits = dfl.PeerData.load("digits", peers=4)
     peers = {name: digits.local(i) for i, name in enumerate("abcd")}
     data = dfl.PeerData.from_tensors(peers, test=digits.test)
     planted = {"trigger": dfl.Trigger(size=2), "target": 0, "fraction": 0.2}
     data, request = dfl.backdoored(data, peer=1, **planted)
     study = {"topology": graph, "data": data, "peers": None, "request": request}
-    notes = noted_as_0_7(tmp_path, monkeypatch, **study)
+    notes = noted_as_0_7(tmp_path, **study)
     assert ["hit another peer" in note for note in notes] == [True] * (graph != "ring")
 
 
-def noted_as_0_7(folder, monkeypatch, **study):
+def noted_as_0_7(folder, **study):
     protocols = ["fine-tune", "fast-retrain"]
     dfl.benchmark(**STUDY | study, protocols=protocols, folder=folder)
     assert corrections(folder) == []
     mark_as_written_by("0.7.0", folder)
-    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
     return corrections(folder)
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_fast_retrain_of_0_7_is_noted_only_if_peers_go_offline(
-    is_offline, tmp_path, monkeypatch
-):
+def test_fast_retrain_of_0_7_is_noted_only_if_peers_go_offline(is_offline, tmp_path):
     fault = dfl.MessageLoss(p=0.1)
     if is_offline:
         fault = dfl.ScheduledChurn(events=((2, 3, "leave"),))
     study = {"config": None, "model": "logistic", "rounds": 4, "faults": fault}
-    notes = noted_as_0_7(tmp_path, monkeypatch, **study)
+    notes = noted_as_0_7(tmp_path, **study)
     assert ["retrain is cheaper" in note for note in notes] == [True] * is_offline
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-4])
-def test_fast_retrain_of_0_7_is_noted_only_for_tiny_targets(
-    scale, tmp_path, monkeypatch
-):
+def test_fast_retrain_of_0_7_is_noted_only_for_tiny_targets(scale, tmp_path):
     inputs = np.random.default_rng(0).normal(size=(90, 3)).astype("float32")
     targets = scale * (inputs[:, 0] + np.sin(3 * inputs[:, 1]))
     ends = [10, 30, 45, 70]
     *parts, test = zip(np.split(inputs, ends), np.split(targets, ends), strict=True)
     study = {"data": dfl.PeerData.from_tensors(parts, test), "model": "linear"}
-    notes = noted_as_0_7(tmp_path, monkeypatch, **study, peers=None)
+    notes = noted_as_0_7(tmp_path, **study, peers=None)
     assert ["too early" in note for note in notes] == [True] * (scale < 1)
 
 
@@ -172,14 +162,11 @@ def test_a_variant_of_manif_smc_gets_the_settings_of_its_study(tmp_path, caplog)
 
 
 @pytest.mark.parametrize("trainer", ["d-sgd", "dp-gossip"])
-def test_a_study_of_0_7_is_noted_if_noise_counted_as_influence(
-    trainer, tmp_path, monkeypatch
-):
+def test_a_study_of_0_7_is_noted_if_noise_counted_as_influence(trainer, tmp_path):
     study = STUDY | {"config": None, "trainer": trainer, "rounds": 3}
     dfl.benchmark(
         **study, protocols=["retrain"], metrics=["effective-spread"], folder=tmp_path
     )
     mark_as_written_by("0.7.0", tmp_path)
-    monkeypatch.setattr(corrected_results, "__version__", "0.8.0")
     is_noted = any("privacy noise" in note for note in corrections(tmp_path))
     assert is_noted == (trainer == "dp-gossip")

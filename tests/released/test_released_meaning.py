@@ -42,7 +42,7 @@ from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requ
 
 HERE = Path(__file__).parent
 RECORD = runpy.run_path(str(HERE / "record.py"))
-RELEASES = (1, 2, 3, 4, 5, 6, 7, 8)
+RELEASES = (1, 2, 3, 4, 5, 6, 7, 8, 9)
 ACROSS_PROCESSORS = 1e-4  # relative; other processors round differently
 
 
