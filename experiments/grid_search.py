@@ -13,8 +13,9 @@ def search(
     """Return the scores of a grid and of further values, ``trials`` in all.
 
     While the lowest score lies at an end, the next value continues the grid beyond that
-    end. Otherwise it lies between the best value and a neighbour. Methods with grids of
-    different sizes thus get equally many trials.
+    end. While no value makes a difference, it continues the grid upwards. Otherwise it
+    lies between the best value and a neighbour. Methods with grids of different sizes
+    thus get equally many trials.
 
     Args:
         score: Gives a value's score; lower is better.
@@ -44,6 +45,8 @@ def is_inside(scores: Mapping[float, Any]) -> bool:
 
 def _next_value(scores: Mapping[float, Any]) -> float:
     values, best = sorted(scores), best_of(scores)
+    if all(score == scores[best] for score in scores.values()):
+        return _rounded(values[-1] * values[-1] / values[-2])
     place = values.index(best)
     if not is_inside(scores):
         # Repeat the ratio between the end and its neighbour.

@@ -68,7 +68,9 @@ KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {
     "random-label": (("forget_learning_rate",), (0.01, 0.03, 0.1)),
     "salun": (RATE, (1e-4, 1e-3, 0.01, 0.1)),
     "scrub": (("forget_learning_rate",), (3e-4, 1e-3, 3e-3)),
-    "sfron": (("forget_learning_rate",), (0.01, 0.03, 0.1, 0.3, 1.0)),
+    # Its retain steps carry the ascent's momentum on, whatever the forget rate is. The
+    # grid is wide because the gradient of well-fitted samples is nearly zero.
+    "sfron": (("alpha",), (0.3, 3.0, 30.0, 300.0, 3000.0)),
     "ssd": (("alpha",), (10.0, 30.0, 100.0)),
     "unsir": (("impair", "learning_rate"), (0.005, 0.02, 0.1, 0.3)),
 }

@@ -33,3 +33,9 @@ def test_without_trials_only_the_grid_is_tried(grids):
 
 def test_equal_scores_choose_a_central_value(grids):
     assert grids.best_of({1.0: 0.5, 2.0: 0.5, 4.0: 0.7}) == 2.0
+
+
+def test_a_grid_without_any_effect_continues_upwards(grids):
+    tried = grids.search(lambda x: 1.0 if x < 500 else abs(x - 1000) / 1e4, (1, 10), 5)
+    assert list(tried) == [1, 10, 100, 1000, 10000]
+    assert grids.best_of(tried) == 1000
