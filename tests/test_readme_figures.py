@@ -254,6 +254,11 @@ def test_the_verdict_on_dual_optim_is_that_of_the_committed_table():
         assert states(PAPERS, (dual < base).sum(), len(table), *means)
 
 
+def test_no_tuned_baseline_of_dual_optim_is_worse_than_no_unlearning():
+    table = pd.read_csv(EXPECTED / "compare_methods_mnist_dual.csv")
+    assert (table["gap"] - table["gap without unlearning"]).max() <= 1
+
+
 def test_the_counts_for_dual_optim_at_a_peer_are_those_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "compare_methods_dual.csv")
     lowered = table["gap + dual"] < table["gap"]
@@ -284,6 +289,7 @@ def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
     measured = {
         "no unlearning": gaps["original"],
         "published neighbours": gaps["manif-smc"],
+        "with a fixed margin": gaps["manif-smc, fixed margin"],
         "input neighbours": gaps["manif-smc, input"],
         "`manif-centroid`": gaps["manif-centroid"],
         "best baseline": rivals.min(axis=1),

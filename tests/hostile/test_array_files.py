@@ -408,7 +408,7 @@ def test_states_that_do_not_fit_are_refused(tmp_path):
             bring(tmp_path / "p.npz")
     with pytest.raises(UnsafeFormatError, match="Convert it"):
         bring(tmp_path / "model.pt")
-    with pytest.raises(InvalidTypeError, match=r"states: .* path of a file"):
+    with pytest.raises(InvalidTypeError, match=r"states: .* or a path"):
         bring([[0.0]])
 
 

@@ -152,6 +152,6 @@ def test_the_committed_table_shows_where_the_remedies_of_manif_smc_trail():
     baselines = gaps.filter(regex="^(?!manif|original|retrain)")
     assert baselines.shape == (6, 7)
     assert (gaps["manif-smc"] > gaps["original"] - 0.01).sum() == 4
-    for remedy, trailing in (("manif-smc, input", 5), ("manif-centroid", 2)):
+    for remedy, trailing in (("manif-smc, input", 6), ("manif-centroid", 3)):
         assert (gaps[remedy] < gaps["original"]).all()
         assert (gaps[remedy] > baselines.min(axis=1) + 0.01).sum() == trailing

@@ -219,9 +219,7 @@ def test_peers_with_local_layers_are_scored_with_them():
     config = SimulationConfig(rounds=20, local_layers=("bias",))
     run = regression(nn.Linear(3, 1), (2, 2, 0, -2, -1), config)
     outcome = unlearn(run, REQUEST, FineTune(rounds=1))
-    assert f"{-mean(outcome):.4f}, before {-mean(outcome, 'before'):.4f}" in str(
-        outcome
-    )
+    assert f"{mean(outcome):.4f}, before {mean(outcome, 'before'):.4f}" in str(outcome)
 
 
 def test_a_large_summary_uses_one_named_subset(non_iid, monkeypatch):
