@@ -836,6 +836,8 @@ def _read_fields(text: str) -> dict[str, Any]:
             f"and a difference in {sorted(set(record) ^ names)}"
         )
     record["assumptions"] = [Assumption(**given) for given in record["assumptions"]]
+    for assumption in record["assumptions"]:
+        validate.of_type(str, name=assumption.name)
     validate.of_type(list, exposure=record["exposure"], folder_exposure=of_folder)
     record["exposure"] = [
         Note(line, _FOLDER) if line in of_folder else line

@@ -463,7 +463,9 @@ def read_unfinished_run(
 
 def _check_manifest_complete(manifest: Mapping[str, Any]) -> None:
     """Validate every manifest entry that resuming needs, before budget is spent."""
-    validate.integer(at_least=0, ahead=manifest["ahead"])
+    validate.integer(at_least=0, ahead=manifest["ahead"], round=manifest["round"])
+    if manifest["state"] is not None:  # None until the run has finished once
+        validate.of_type(str, state=manifest["state"])
     for part in manifest["planned"]:
         validate.integer(at_least=0, first=part["first"], rounds=part["rounds"])
         validate.integer(at_least=-1, after=part["after"])

@@ -91,7 +91,7 @@ def parse_override(text: str) -> tuple[tuple[str, ...], Any]:
     The value is in TOML syntax; a bare word is a string. Malformed text raises
     ``ConfigError``.
     """
-    _check_surrogates(text, validate.safe_repr(text))
+    check_surrogates(text, validate.safe_repr(text))
     key, equals, value = text.partition("=")
     path = tuple(part.strip() for part in key.split("."))
     if not equals or not all(path):
@@ -207,7 +207,7 @@ def _parse_json(text: str, where: str) -> dict[str, Any]:
             scopes.pop()
             continue
         elif "\\u" in token[0]:
-            _check_surrogates(json.loads(token[0]), where)
+            check_surrogates(json.loads(token[0]), where)
         if token[0][0] == '"' and _AFTER_KEY.match(text, token.end()):
             key = json.loads(token[0])
             if key in scopes[-1]:
@@ -219,7 +219,7 @@ def _parse_json(text: str, where: str) -> dict[str, Any]:
     return tables
 
 
-def _check_surrogates(text: str, where: str) -> None:
+def check_surrogates(text: str, where: str) -> None:
     """Reject lone surrogates, which cannot be written to a file."""
     try:
         text.encode()

@@ -13,7 +13,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
 
-from dfl_unlearn._core.files.config_file import MAX_DEPTH
+from dfl_unlearn._core.files.config_file import MAX_DEPTH, check_surrogates
 from dfl_unlearn._core.validate import integer, number, one_of, safe_repr
 from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.rng import RngTree
@@ -41,6 +41,7 @@ def parse_axis_paths(axis: str) -> tuple[tuple[str, ...], ...]:
     Raises:
         ConfigError: If a key is empty, or the field cannot vary.
     """
+    check_surrogates(axis, "axes")
     found = tuple(
         tuple(key.strip() for key in field.split(".")) for field in axis.split(",")
     )
