@@ -214,7 +214,14 @@ def _parse_attribute_dict(text: str, line: int, where: str) -> Attributes:
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             found: Any = ast.literal_eval(_NUMPY.sub(r"\1", text[:10_000]))
-    except (ValueError, SyntaxError, SyntaxWarning, RecursionError, MemoryError):
+    except (
+        TypeError,
+        ValueError,
+        SyntaxError,
+        SyntaxWarning,
+        RecursionError,
+        MemoryError,
+    ):
         found = None
     simple = isinstance(found, dict) and all(
         isinstance(key, str) and isinstance(value, str | int | float | bool)
