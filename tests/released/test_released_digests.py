@@ -6,6 +6,7 @@ from dataclasses import field, make_dataclass
 from pathlib import Path
 
 import pytest
+from scipy.sparse import csr_array
 
 import dfl_unlearn
 from dfl_unlearn.experiment.sweeps import case_input_digests
@@ -24,6 +25,8 @@ pytestmark = [
 @pytest.fixture
 def outdated(release, monkeypatch, tmp_path):
     """Return the objects of a program that a folder of the release would run again."""
+    if int(release) <= 5 and "Row sparse array of dtype" not in repr(csr_array((1, 1))):
+        pytest.skip("it hashed a sparse array's repr, which this SciPy words otherwise")
     stored = RECORDED[release]
     monkeypatch.setattr(case_input_digests, "_stored_digests", lambda _: {"c": stored})
 

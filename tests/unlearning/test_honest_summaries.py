@@ -202,6 +202,7 @@ def test_an_exact_result_is_judged_by_its_accuracy():
 
 
 def test_broken_answers_are_counted_and_no_training_text_is_held_out():
+    pytest.importorskip("transformers")
     texts = tuple(replace(text, id=f"q{k}") for k, text in enumerate(authors(2)))
     model = untrained(texts, TinySpec(width=32, layers=1))
     local = dfl.LocalSteps(optimizer="adam", learning_rate=0.01)
