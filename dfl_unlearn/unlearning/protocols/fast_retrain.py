@@ -406,7 +406,8 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     scale = run.model.l2
     if TIGHT_TOLERANCE not in protocol.earlier_steps:
         # The solver's first sum gives the peers this norm, so it is not counted.
-        first = float(objective.gradient(zero).norm())
+        read_once = replace(objective, reused=False)  # keeps no copy in float64
+        first = float(read_once.gradient(zero).norm())
         scale = min(scale, first / _LEAST_SCALE) or scale
     newton, target = protocol._newton(), protocol.tolerance * scale
     with _summing_at_centre(protocol, peers):

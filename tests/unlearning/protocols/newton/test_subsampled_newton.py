@@ -207,6 +207,19 @@ def test_small_runs_keep_their_results(protocol):
     assert unlearn(run, REQUEST, protocol).state.params.equal(earlier.state.params)
 
 
+def test_fast_retrain_keeps_no_float64_copy_of_large_data(forced, monkeypatch):
+    gradient, caches = Objective.gradient, []
+
+    def watched(self, theta):
+        caches.append(isinstance(self._chunks, list))
+        return gradient(self, theta)
+
+    run = trained()
+    monkeypatch.setattr(Objective, "gradient", watched)
+    unlearn(run, REQUEST, "fast-retrain")
+    assert caches == [False]
+
+
 def test_the_two_solvers_do_not_share_their_noise(forced):
     run = trained()
     with algorithms_of(VERSION_0_3):
