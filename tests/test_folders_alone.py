@@ -1,9 +1,12 @@
 """No test relies on an import path that the collection of another folder adds."""
 
 import re
+import subprocess
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
+
+import pytest
 
 TESTS = Path(__file__).parent
 # As conftest.py sets it.
@@ -35,6 +38,15 @@ def is_installed(name):
 
 def test_every_folder_finds_its_helpers_alone():
     assert list(foreign_imports(TESTS)) == []
+
+
+@pytest.mark.long
+def test_the_program_of_the_chaos_tests_finds_its_helpers_without_pytest():
+    """The tests that start it run only before a release."""
+    program = TESTS / "chaos" / "ray_program.py"
+    code = f"import runpy; runpy.run_path({str(program)!r})"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
 
 
 def test_an_import_from_a_sibling_folder_is_found(tmp_path):

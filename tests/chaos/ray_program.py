@@ -2,7 +2,7 @@
 
 python ray_program.py digests WORKERS...   one line per engine: name, digest
 python ray_program.py daemon NAME ROUND    a run whose daemon dies after a round
-    python ray_program.py signal NAME ROUND FOLDER   a signal comes after a round
+python ray_program.py signal NAME ROUND FOLDER   a signal comes after a round
 """
 
 import os
@@ -10,7 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path[:0] = [str(Path(__file__).parents[1] / part) for part in ("", "support")]
 
 from ray_jobs import ROUGH, After, clean, daemon, kill, on_ray
 
