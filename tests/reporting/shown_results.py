@@ -1,10 +1,12 @@
 """Small comparisons and studies, for tests that compare all their outputs."""
 
 from functools import cache
+from unittest import mock
 
 import networkx as nx
 
 import dfl_unlearn as dfl
+from dfl_unlearn.unlearning import recovery_curve
 
 # The names are numbers, and none is its peer's index.
 GRAPH = nx.Graph([(11, 12), (12, 13), (13, 14), (14, 15), (15, 12)])
@@ -19,6 +21,8 @@ AXES = {
     1: {"rounds": [4, ROUNDS]},
     2: {"rounds": [4, ROUNDS], "learning_rate": [0.05, 0.4]},
 }
+# A recovery curve ends at the table's score only if it leaves no sample out.
+whole_curves = mock.patch.object(recovery_curve, "LEAST_SAMPLES", 1000)
 
 
 @cache
@@ -32,10 +36,12 @@ def trained():
 
 
 @cache
+@whole_curves
 def comparison(kind):
     return dfl.compare(trained(), REQUESTS[kind], PROTOCOLS)
 
 
+@whole_curves
 def study(kind, axes, folder):
     return dfl.benchmark(
         GRAPH,
