@@ -373,6 +373,10 @@ def train_in_folder(
             "; ".join(changed),
         )
     if start is not None and run.requests and start.state.round >= config.rounds:
+        if state_digest(start.state) == manifest["state"]:
+            # Training ends by averaging into the rows of peers that have left, which
+            # would change them if a peer has joined since the last round.
+            finished = replace(finished, state=start.state)
         # No round was trained since the request, so the digest is that of the state.
         finished = replace(finished, digest=state_digest(finished.state))
     info = {**manifest["info"], **finished.info}

@@ -98,6 +98,8 @@ def causes_of_refusal(run):
     causes = [LOSE_THE_PAST[x.kind] for x in run.events if x.kind in LOSE_THE_PAST]
     if any(not run.data.keep[run.data.rows(x.peer)].all() for x in run.joins):
         causes.append("which joined")
+    if any(entry.noise_mode == "secure" for entry in run.ledger.entries):
+        causes.append("drew secure noise")
     return causes
 
 

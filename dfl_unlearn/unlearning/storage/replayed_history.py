@@ -16,8 +16,10 @@ from dfl_unlearn.engine.run_events import EVENTS, RunEvent
 from dfl_unlearn.engine.trained_run import IMPORTED, TrainedRun
 from dfl_unlearn.errors import RefusedError, ReplayDivergedError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import read_ledger
 from dfl_unlearn.simulation.resuming import UnfinishedRun
 from dfl_unlearn.unlearning.storage.attempt_folders import CHECKPOINTS
+from dfl_unlearn.unlearning.storage.release_log import RELEASED
 
 _RESTORE = "restore state/final.safetensors from a copy"
 
@@ -73,6 +75,26 @@ def check_not_imported(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
             f"{folder.root}: must have been trained by this package to be replayed, "
             f"got imported models; {_RESTORE}, or import them again"
         )
+
+
+def check_secure_releases_kept(run: UnfinishedRun) -> None:
+    """Reject a replay that would have to draw secure noise again.
+
+    An attempt in memory stores no release, and a commit removes those of earlier
+    requests, because they depend on its forget set. On another platform, a small second
+    draw would pass for rounding, and be a release that the ledger does not count.
+    """
+    entries = read_ledger(run.folder, run.manifest, run.config).entries
+    secure = {entry.request_id for entry in entries if entry.noise_mode == "secure"}
+    for past in run.manifest.get("committed", ()):
+        releases = run.folder.path(past["at"]).glob(RELEASED)
+        if past["request"] in secure and not any(releases):
+            raise ReplayDivergedError(
+                f"replay: {run.folder.root} must hold the releases of request "
+                f"{past['request']}, which drew secure noise, got none; they are "
+                "stored only for the last request, and only if unlearn was given the "
+                f"folder: {_RESTORE}"
+            )
 
 
 @contextmanager

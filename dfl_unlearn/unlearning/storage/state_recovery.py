@@ -79,6 +79,7 @@ from dfl_unlearn.unlearning.storage.replay_committed_requests import (
 from dfl_unlearn.unlearning.storage.replayed_history import (
     as_before_request,
     check_not_imported,
+    check_secure_releases_kept,
     naming_unrepeatable_steps,
     recorded_checkpoints,
 )
@@ -145,6 +146,7 @@ def _restore(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
     if lost.requests and start is None:
         check_not_erased(folder)
         check_samples_kept(folder, lost.manifest)
+        check_secure_releases_kept(lost)
         lost = _rebuild_checkpoint(lost, execution)
     elif folder.is_done:
         verify_repeated_training(lost, plan, start)

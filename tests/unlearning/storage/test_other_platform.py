@@ -510,3 +510,11 @@ def test_folders_written_with_other_instructions_work(tmp_path):
         use(load_run(tmp_path / "trained"))
     before = load_run(tmp_path / "committed").state.params
     assert_close(restored(tmp_path / "committed", None).state.params, before)
+
+
+def test_small_secure_noise_is_not_drawn_again_as_if_it_were_rounding(tmp_path):
+    run = trained(tmp_path / "run", SimulationConfig(rounds=6, dtype="float64"))
+    protocol = NewtonFisher(noise_mode="secure", epsilon=1000)
+    run = commit_outcome(unlearn(run, REQUEST, protocol))
+    with elsewhere(), pytest.raises(ReplayDivergedError, match="drew secure noise"):
+        restored(run.folder)

@@ -146,6 +146,32 @@ def test_a_cosine_schedule_replays_across_requests_and_training(tmp_path):
     assert replays(served(run, SECOND, "short-retrain"), tmp_path)
 
 
+@pytest.mark.parametrize("protocol", ["fine-tune", "retrain"])
+def test_a_join_after_a_departure_replays(protocol, tmp_path):
+    departure = dfl.ForgetRequest.whole_peer(3, departure="leave")
+    run = served(trained(tmp_path), departure, protocol)
+    run = run.join(blobs([14]).local(0), [0])
+    assert replays(run, tmp_path)
+
+
+SECURE = dfl.NewtonFisher(noise_mode="secure")
+
+
+def test_an_error_names_secure_noise_that_was_drawn_in_memory(tmp_path):
+    run = served(trained(tmp_path), FIRST, SECURE)
+    with pytest.raises(ReplayDivergedError, match="r0, which drew secure noise"):
+        replays(run, tmp_path)
+
+
+def test_an_error_names_secure_noise_that_a_later_commit_removed(tmp_path):
+    run = trained(tmp_path)
+    run = dfl.commit_outcome(dfl.unlearn(run, FIRST, SECURE, folder=run.folder))
+    assert replays(run, tmp_path)
+    run = served(run, SECOND, "fine-tune")
+    with pytest.raises(ReplayDivergedError, match="r0, which drew secure noise"):
+        replays(run, tmp_path)
+
+
 def test_an_error_names_a_request_that_the_folder_does_not_hold(tmp_path):
     run = dfl.unlearn(trained(tmp_path), FIRST, "fine-tune").as_run()
     with pytest.raises(ReplayDivergedError, match="request that as_run applied"):
