@@ -175,21 +175,25 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
 
 
 def _copy_state(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
-    """Make the state at ``at`` the final one, unless that has been done."""
-    if stored_state_digest(folder, FINAL) != after["state"]:
-        source = f"{at}/state.safetensors"
-        if stored_state_digest(folder, source) != after["state"]:
-            raise StoreCorruptError(
-                f"{folder.root}/{source}: must be the state that is being committed, "
-                f"with the digest {after['state'][:16]}..., got another or none; "
-                "restore the file from a copy"
-            )
+    """Make the state at ``at`` the final one; it may be gone once that is done.
+
+    A digest covers the parameters alone, so an equal one is no reason to skip the copy:
+    the request may have dropped the momentum, which depends on its forget set.
+    """
+    source = f"{at}/state.safetensors"
+    if stored_state_digest(folder, source) == after["state"]:
         folder.write_tensors(FINAL, folder.read_tensors(source))
         if stored_state_digest(folder, FINAL) != after["state"]:
             raise StoreCorruptError(
                 f"{folder.root}/{FINAL}: must read back as written, got different "
                 "bytes; the disk is faulty, nothing was removed"
             )
+    elif stored_state_digest(folder, FINAL) != after["state"]:
+        raise StoreCorruptError(
+            f"{folder.root}/{source}: must be the state that is being committed, "
+            f"with the digest {after['state'][:16]}..., got another or none; "
+            "restore the file from a copy"
+        )
     _copy_personal_state(folder, f"{at}/personal.safetensors", after.get("personal"))
     folder.write_json("done.json", {"digest": after["state"], "format": 1})
 

@@ -154,6 +154,19 @@ def test_a_join_after_a_departure_replays(protocol, tmp_path):
     assert replays(run, tmp_path)
 
 
+def test_a_commit_that_keeps_the_parameters_still_drops_the_momentum(tmp_path):
+    config = dfl.SimulationConfig(rounds=6, local=dfl.LocalSteps(momentum=0.5))
+    run = dfl.simulate("path", DATA, "logistic", config, folder=tmp_path / "run")
+    outcome = dfl.unlearn(run, FIRST, dfl.AtPeer(method="fine-tune", reentry="pinned"))
+    assert outcome.state.params.equal(run.state.params)
+    in_memory = replace(outcome.as_run(), folder=None).train(2)
+    committed = dfl.commit_outcome(outcome)
+    assert (list(run.state.slots), list(committed.state.slots)) == (["momentum"], [])
+    further = committed.train(2)
+    assert further.state.params.equal(in_memory.state.params)
+    assert replays(further, tmp_path)
+
+
 SECURE = dfl.NewtonFisher(noise_mode="secure")
 
 
