@@ -38,8 +38,8 @@ from tables import write_table
 from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
 from dfl_unlearn.engine.device import device_name
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.training.gpu_memory_estimate import gpu_memory_breakdown
 from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.simulation.training.gpu_memory_estimate import gpu_memory_breakdown
 
 JOBS = {"mlp": 1000, "small-cnn": 100}
 LOSS, ACCURACY = 1e-3, 0.005  # tolerances for agreement

@@ -104,8 +104,8 @@ def one(name: str) -> dict[str, Any]:
     """Train one size in this process and return its measurements."""
     from dfl_unlearn import SimulationConfig, load_topology, simulate
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
     from dfl_unlearn.models.zoo import models
+    from dfl_unlearn.simulation.training.memory_estimate import peak_training_memory
 
     size = SIZES[name]
     topology = load_topology("ring", n=size.peers)

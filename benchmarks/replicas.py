@@ -28,8 +28,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 REPEATS = 3

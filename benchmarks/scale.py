@@ -22,11 +22,11 @@ from dfl_unlearn import (
     load_topology,
     simulate,
 )
-from dfl_unlearn.engine.training.memory_estimate import (
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.training.memory_estimate import (
     peak_training_memory,
     resident_memory,
 )
-from dfl_unlearn.rng import RngTree
 
 
 def drawn(source: PeerData, peers: int, rows: int) -> PeerData:

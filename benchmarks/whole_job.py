@@ -59,8 +59,8 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.engine.scoring.inference import Predictor, row_blocks
-from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.training.loop import initial_params
 
 PEERS = {"logistic": 100, "mlp": 100, "small-cnn": 16}
 OTHERS = (LOOP, "gossipy")

@@ -59,10 +59,10 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.evaluation.audits.audit import AuditResult, audit_epsilon
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune

@@ -30,6 +30,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from certified_images_figure import draw
+from minimizer import exact_minimizer
 from settings import check_names, choose, folder_of, kept_lines
 from torch import Tensor
 
@@ -47,11 +48,10 @@ from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.defaults import converging
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 
 Line = dict[str, Any]
 REQUESTS = ("class", "peer", "backdoor")

@@ -29,6 +29,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
+from dfl_unlearn.data.frozen_features import frozen_features
 from scipy.optimize import brentq
 from settings import check_names, choose, folder_of, kept_lines
 
@@ -45,15 +46,14 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.frozen_features import frozen_features
 from dfl_unlearn.engine.config import KernelName, LocalSteps
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.models import linearized
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune

@@ -49,7 +49,6 @@ from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,
@@ -58,6 +57,7 @@ from dfl_unlearn.models.curvature.smoothness import (
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

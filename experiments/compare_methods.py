@@ -36,14 +36,6 @@ import forget_sets
 import method_cases
 import method_recipes
 import pandas as pd
-from forget_sets import SETTINGS
-from method_cases import CONTROLS, PLACES, TRAININGS, Case, Prepared, lines, prepare
-from method_recipes import Method, with_batches
-from settings import check_names, choose, folder_of, processes
-
-from dfl_unlearn._core.files.atomic_write import write_file
-from dfl_unlearn.engine.available_resources import cores
-from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.method_comparison import (
     Comparison,
     Line,
@@ -52,6 +44,14 @@ from dfl_unlearn.evaluation.method_comparison import (
     write_lines,
 )
 from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import DUAL, gap_against_cost
+from forget_sets import SETTINGS
+from method_cases import CONTROLS, PLACES, TRAININGS, Case, Prepared, lines, prepare
+from method_recipes import Method, with_batches
+from settings import check_names, choose, folder_of, processes
+
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.engine.available_resources import cores
+from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.interface import methods

@@ -52,9 +52,9 @@ from pathlib import Path
 
 import pandas as pd
 from deletion_sequences import KEPT, Settings, data_of, model_of, of_seed
+from dfl_unlearn.accounting.bounds.deletion_capacity import deletion_capacity
 from settings import choose, folder_of
 
-from dfl_unlearn.accounting.bounds.deletion_capacity import deletion_capacity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 
 SIZES = (6, 5, 3.5, 3, 2)  # marker sizes in points

@@ -21,7 +21,6 @@ from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
@@ -33,6 +32,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 

@@ -33,6 +33,7 @@ import pandas as pd
 from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
+from method_names import row_methods
 from settings import choose, folder_of
 
 from dfl_unlearn import (
@@ -43,7 +44,6 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.reporting.plots._style import (
@@ -56,6 +56,7 @@ from dfl_unlearn.reporting.plots._style import (
     percent,
 )
 from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.correction_dilution import (
@@ -63,7 +64,7 @@ from dfl_unlearn.unlearning.requests.correction_dilution import (
     dilution_weights,
     follow_correction,
 )
-from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 NETWORKS = {
     "ring": {},

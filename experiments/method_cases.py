@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
+from dfl_unlearn.evaluation.method_comparison import CONTROLS, FOUR, Line, measure
 from forget_sets import forget_set, held_out, load
 from method_recipes import Method
 from numpy.typing import NDArray
@@ -24,10 +25,9 @@ from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.method_comparison import CONTROLS, FOUR, Line, measure
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.contracts import Outcome

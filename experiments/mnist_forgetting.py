@@ -24,6 +24,7 @@ from itertools import chain
 import numpy as np
 import pandas as pd
 import torch
+from minimizer import exact_minimizer
 from settings import choose, folder_of
 
 from dfl_unlearn import (
@@ -36,13 +37,10 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 
 @dataclass(frozen=True, kw_only=True)

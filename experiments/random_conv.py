@@ -27,8 +27,8 @@ from settings import check_names, choose, folder_of, kept_lines
 
 from dfl_unlearn import ForgetRequest, PeerData, converging, simulate, unlearn, zoo
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 Line = dict[str, Any]
 EXACT = {"random-conv": ("one-shot-newton", "fast-retrain"), "small-cnn": ("retrain",)}

@@ -28,21 +28,19 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import torch
+from minimizer import exact_minimizer
 from settings import choose, folder_of
 from torch import Tensor
 
 from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData, unlearn
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 WARNING = (
     "WARNING: anyone who holds models from both before and after the request can "

@@ -26,6 +26,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from minimizer import exact_minimizer
 from scipy.stats import chisquare, combine_pvalues
 from settings import choose, folder_of
 
@@ -39,15 +40,12 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.random_walks import expected_messages
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 LONG, THIN = 40_000, 50  # length and thinning of the walk whose holders are tested
 PUBLISHED_HOPS = 100

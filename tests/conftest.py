@@ -23,6 +23,8 @@ os.environ["DFL_UNLEARN_PROGRESS"] = "0"
 HERE = Path(__file__).parent
 PARTS = ("support", "engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
+# Some references, such as the exact minimizer, serve the experiments too.
+sys.path.append(str(HERE.parent / "experiments"))
 
 pytest_plugins = ["small_defaults"]
 

@@ -1,6 +1,7 @@
 """Long calls show progress by default, and none when it is turned off."""
 
 import pytest
+from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from sweep_base import forgetting
 
 from dfl_unlearn import (
@@ -16,7 +17,6 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
 SHORT = SimulationConfig(rounds=3)

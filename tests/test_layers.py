@@ -175,7 +175,7 @@ def test_imports_form_no_cycle(imports):
     [
         (
             "accounting.rdp",
-            "from dfl_unlearn.engine.trained_run import TrainedRun",
+            "from dfl_unlearn.simulation.trained_run import TrainedRun",
             True,
         ),
         ("engine.trained_run", "from dfl_unlearn import simulate", True),

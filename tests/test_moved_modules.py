@@ -6,9 +6,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from dfl_unlearn._moved import MOVED
 
 import dfl_unlearn
-from dfl_unlearn._moved import MOVED
 
 ROOT = Path(dfl_unlearn.__file__).parent
 PRELOAD = "dfl_unlearn.experiment.sweeps.worker_preload"  # importing it freezes the GC
@@ -72,4 +72,4 @@ def test_what_never_existed_is_not_found():
     with pytest.raises(ImportError):
         from dfl_unlearn.plots import nothing
     with pytest.raises(ImportError):
-        from dfl_unlearn.engine.trained_run import nothing  # noqa: F401
+        from dfl_unlearn.simulation.trained_run import nothing  # noqa: F401

@@ -30,9 +30,9 @@ from dfl_unlearn import (
 )
 from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.errors import InputFileError, StoreWriteError
+from dfl_unlearn.simulation.after_requests.erasure import RECEIPT
 from dfl_unlearn.simulation.folder.event_log import LOG
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.unlearning.storage.erasure import RECEIPT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 

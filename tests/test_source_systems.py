@@ -17,7 +17,7 @@ from dfl_unlearn import (
     write_report,
     zoo,
 )
-from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.simulation.training.defaults import converging
 
 pytestmark = pytest.mark.usefixtures("short_answers")
 

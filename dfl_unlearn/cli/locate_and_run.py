@@ -26,10 +26,10 @@ from dfl_unlearn.errors import InputFileError
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.engine.trained_run import TrainedRun
     from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
     from dfl_unlearn.experiment import Experiment
     from dfl_unlearn.experiment.run_unlearning import Refusal
+    from dfl_unlearn.simulation.trained_run import TrainedRun
     from dfl_unlearn.unlearning.contracts import Outcome
 
     Summary = Callable[[Sequence[Outcome], Sequence[ResultsTable]], list[str]]

@@ -42,7 +42,6 @@ from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
@@ -57,6 +56,7 @@ from dfl_unlearn.evaluation.mia_scores_and_divergences import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import retrain, simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training_cache.training_key import training_key
 from dfl_unlearn.unlearning.apply import unlearn
 

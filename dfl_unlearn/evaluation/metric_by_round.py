@@ -10,11 +10,11 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import Cache, EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.training.round_observer import observing_rounds
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.contracts import Outcome
 

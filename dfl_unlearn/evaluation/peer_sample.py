@@ -9,7 +9,7 @@ from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.run_device import on_run_device
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 
 RETAIN_ROWS = 10_000

@@ -8,7 +8,7 @@ from dfl_unlearn._core.key_value_format import (
     non_default_settings,
 )
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _NO_RESULT = (
     "seed",

@@ -6,9 +6,9 @@ from typing import Any
 
 from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
 from dfl_unlearn.engine.sample_privacy import format_epsilon
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 
 TRAINING = "training"

@@ -14,7 +14,6 @@ from dfl_unlearn.engine.input_reconciliation import (
     float_labels_to_classes,
     topology_after_request,
 )
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.models.flat import FlatModel
@@ -26,6 +25,7 @@ from dfl_unlearn.simulation.join_or_train_further import (
     join_peer,
     topology_after_join,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.checks import check_before_training

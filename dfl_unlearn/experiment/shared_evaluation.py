@@ -9,7 +9,6 @@ from itertools import groupby
 
 import torch
 
-from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.evaluation_view import Cache
 from dfl_unlearn.evaluation.metrics import metrics
@@ -19,6 +18,7 @@ from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import request_to_dict
+from dfl_unlearn.simulation.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.simulation.training_cache.retrained_references import training_key_of
 from dfl_unlearn.simulation.training_cache.shared_results import SharedResults, Solution
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
-from dfl_unlearn.engine.training.memory_estimate import MemoryComponent, MemoryEstimate
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.flower.array_layout import (
     ArrayLayout,
@@ -22,6 +21,10 @@ from dfl_unlearn.flower.array_layout import (
     shared_names,
 )
 from dfl_unlearn.flower.client_calls import Figures
+from dfl_unlearn.simulation.training.memory_estimate import (
+    MemoryComponent,
+    MemoryEstimate,
+)
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.load_and_save import load_topology

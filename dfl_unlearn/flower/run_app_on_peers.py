@@ -19,7 +19,6 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import describe_loss
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower.app_loading import Given, load_app
@@ -33,6 +32,7 @@ from dfl_unlearn.flower.peer_clients import (
     MixingStep,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
 

@@ -38,7 +38,6 @@ from dfl_unlearn.engine.rounds.peer_chunk_executor import (
 )
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import Form
 from dfl_unlearn.errors import (
@@ -53,6 +52,7 @@ from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.generators import topologies
 
 _log = logging.getLogger(__name__)

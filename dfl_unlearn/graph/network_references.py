@@ -9,11 +9,11 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.graph.at_peer import refit_last_layers
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
 from dfl_unlearn.unlearning.protocols.fast_retrain import FastRetrain
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune

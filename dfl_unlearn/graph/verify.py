@@ -35,7 +35,6 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.progress import counted, phase
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.at_peer import gnn_of, peer_gnn
 from dfl_unlearn.graph.data import GraphData, apply_request
@@ -55,6 +54,7 @@ from dfl_unlearn.graph.forget import Forgotten
 from dfl_unlearn.graph.network_references import processed_network, retrained_networks
 from dfl_unlearn.graph.training import TrainedGraph, train
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import LocalOutcome, Outcome
 
 Label = Literal["forgotten", "partial", "residual", "diverged", "inconclusive"]

@@ -10,9 +10,9 @@ from dfl_unlearn._core.missing_dependency_errors import install_command
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, ResultsTable
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 class TensorBoard:

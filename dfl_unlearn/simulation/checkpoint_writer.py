@@ -8,10 +8,6 @@ from dfl_unlearn._core.graceful_shutdown import StoppedError, defer_signals
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import Evaluated
-from dfl_unlearn.engine.training.checkpointer_interface import (
-    Checkpointer,
-    TakeSnapshot,
-)
 from dfl_unlearn.errors import ResourceError, StalledError
 from dfl_unlearn.simulation.folder.checkpoint import (
     RunIdentity,
@@ -20,6 +16,10 @@ from dfl_unlearn.simulation.folder.checkpoint import (
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.topology_and_history import round_metrics_record
+from dfl_unlearn.simulation.training.checkpointer_interface import (
+    Checkpointer,
+    TakeSnapshot,
+)
 
 CHECKPOINT_SECONDS = 30.0
 """Seconds of training between checkpoints if ``checkpoint_every`` is ``auto``."""

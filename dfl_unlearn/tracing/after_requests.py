@@ -3,8 +3,8 @@
 import numpy as np
 
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingRecordError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 REMEDY = (

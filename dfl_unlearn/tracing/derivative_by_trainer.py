@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -16,6 +15,7 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.async_round_derivative import EventRound
 from dfl_unlearn.tracing.choco_sgd_derivative import RandomKRound
 from dfl_unlearn.tracing.influence_trace import InfluenceMode

@@ -27,13 +27,13 @@ from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
 from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
     InvalidPrivacyParameterError,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.pairwise_privacy_conditions import (
     NO_NOISE,
     ProvenBound,

@@ -10,8 +10,8 @@ from dataclasses import replace
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidTypeError, UnknownPeerError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
 from dfl_unlearn.tracing.asked_influence import asked_influence
 from dfl_unlearn.tracing.exact_influence import check_horizon

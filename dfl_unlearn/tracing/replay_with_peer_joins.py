@@ -18,9 +18,9 @@ from torch import Tensor
 from dfl_unlearn.engine.joins import Join
 from dfl_unlearn.engine.record.effective_mixing_matrices import Mixing, RoundWeights
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
-from dfl_unlearn.engine.training.loop import initial_state, state_after_join
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.loop import initial_state, state_after_join
 from dfl_unlearn.tracing.round_derivative import Change, DSgdRound, RoundDerivative
 from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 

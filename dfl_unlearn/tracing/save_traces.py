@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.stale_runs import check_destination
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _PLACE = "influence/peer-{}.{}.safetensors"

@@ -23,8 +23,8 @@ from dfl_unlearn.engine.personal_state import (
 from dfl_unlearn.engine.run_events import RunEvent, Source, later_events
 from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.privacy_spending import has_private_account
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.privacy_spending import has_private_account
 from dfl_unlearn.unlearning.support import support_of
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from dfl_unlearn.engine.training.privacy_spending import has_private_account
+from dfl_unlearn.simulation.training.privacy_spending import has_private_account
 from dfl_unlearn.tracing.pairwise_privacy import DELTA, PairwiseLoss
 from dfl_unlearn.unlearning.contracts import Outcome
 

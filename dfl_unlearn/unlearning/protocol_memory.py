@@ -2,8 +2,8 @@
 
 from numbers import Integral
 
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.memory_estimate import (
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.memory_estimate import (
     MemoryComponent,
     MemoryEstimate,
     state_buffers_memory,

@@ -31,18 +31,18 @@ from dfl_unlearn.data.stratified_samples import (
     triggered_samples,
 )
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
-from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
 from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.loop import samples_per_round
-from dfl_unlearn.engine.training.pausable_stopwatch import untimed
-from dfl_unlearn.engine.training.round_observer import (
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.absent_owners import uncovered_peers
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.loop import samples_per_round
+from dfl_unlearn.simulation.training.pausable_stopwatch import untimed
+from dfl_unlearn.simulation.training.round_observer import (
     observer_of_rounds,
     observing_rounds,
 )
-from dfl_unlearn.models.flat import FlatModel
 
 MOST_PEERS = 16
 """Maximum number of evaluated peers, evenly spaced."""

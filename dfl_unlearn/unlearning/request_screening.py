@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     RequestRateError,
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.support import optional_method
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.events.communication_cost import count_traffic
-from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_in_rounds
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import RefusedError
+from dfl_unlearn.simulation.absent_owners import announcer
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.cost import Cost, add_communication_cost
 from dfl_unlearn.unlearning.requests.participants_under_churn import announce_retraining
 from dfl_unlearn.unlearning.requests.recovery_message_log import (

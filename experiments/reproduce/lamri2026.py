@@ -70,7 +70,6 @@ from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
@@ -81,6 +80,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune

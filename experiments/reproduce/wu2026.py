@@ -35,6 +35,7 @@ sys.path.append(str(Path(__file__).parents[1]))  # for the shared helpers
 import pandas as pd
 from cases import run_cases
 from fewer_rows import fewer_rows
+from minimizer import exact_minimizer
 from settings import check_names, choose, folder_of
 from torch import Tensor
 from wu_figure import draw
@@ -52,12 +53,11 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from fewer_rows import fewer_rows
+from minimizer import exact_minimizer
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate
 from dfl_unlearn.data.datasets import datasets
@@ -26,10 +27,7 @@ from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 PEER = 1
 CURVATURES = ("exact", "full Hessian", "diagonal")

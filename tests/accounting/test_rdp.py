@@ -3,12 +3,12 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from dfl_unlearn.accounting.group_and_triangle_bounds import group_privacy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles.divergences import gaussian_log_density, renyi_divergence
 
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
-from dfl_unlearn.accounting.group_and_triangle_bounds import group_privacy
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,

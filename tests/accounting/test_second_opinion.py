@@ -9,8 +9,10 @@ from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.cli import main
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.simulation.training.privacy_spending import (
+    spend_training_privacy_budget,
+)
 
 
 def charged(rate, noise, *parts):

@@ -1,12 +1,12 @@
 """No protocol costs more because requests came before, unless it repeats training."""
 
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from networks import blobs
 from private_runs import private_run, unit_data
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 

@@ -23,6 +23,10 @@ from dfl_unlearn import FlatModel, PeerData, influence
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.simulation.after_requests.light_cone import (
+    at_most_one_hop_per_round,
+    light_cone_peer_mask,
+)
 from dfl_unlearn.tracing.derivative_by_trainer import supported_influence_modes
 from dfl_unlearn.tracing.exact_influence import (
     mixing_power_traces,
@@ -30,10 +34,6 @@ from dfl_unlearn.tracing.exact_influence import (
     who_influenced,
 )
 from dfl_unlearn.tracing.influence_trace import influence_trace
-from dfl_unlearn.tracing.light_cone import (
-    at_most_one_hop_per_round,
-    light_cone_peer_mask,
-)
 
 pytestmark = pytest.mark.long
 

@@ -6,7 +6,9 @@ from dataclasses import is_dataclass, replace
 import numpy as np
 import pytest
 import torch
+from method_names import row_methods
 from networks import blobs
+from one_peer import local_task
 
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
@@ -19,13 +21,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import methods
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.single_model.build_task import local_task
-from dfl_unlearn.unlearning.single_model.interface import (
-    Budget,
-    only,
-    row_methods,
-    uses_of,
-)
+from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
 
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=0, indices=[0, 3, 5, 8]),

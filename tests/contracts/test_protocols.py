@@ -11,9 +11,9 @@ from networks import blobs
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun, state_digest
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols
 

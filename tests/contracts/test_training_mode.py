@@ -9,14 +9,15 @@ from itertools import groupby
 
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
+from method_names import row_methods
 from networks import blobs
 from torch import nn
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.single_model.interface import Budget, row_methods
+from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 from dfl_unlearn.unlearning.support import support_of
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from contracts.test_two_worlds import ENTRIES, same_but_for_noise
+from one_peer import local_task
 from scipy.sparse import csr_array
 from torch import nn
 from worlds import BOUND, SETTINGS, asked_in, trained
@@ -34,7 +35,6 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import untrained_params
 
 pytestmark = pytest.mark.usefixtures("short_walks")

@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from networks import blobs
 from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd

@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import random_features
 from scipy.sparse import csr_matrix
 from torch.utils.data import (
     DataLoader,
@@ -22,7 +23,6 @@ from torchvision.datasets import CIFAR10, MNIST, FakeData
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.formats import tensor_conversion
-from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, ResourceError
 

@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import random_features
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.errors import (
     DataError,

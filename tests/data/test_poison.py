@@ -4,11 +4,11 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import random_features
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.backdoor_trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.poisoning import backdoored, mislabelled
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError

@@ -6,13 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pandas as pd
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from torch import nn
 
 from dfl_unlearn import FlatModel, PeerData, Sweep, load_run, run_sweep, simulate
 from dfl_unlearn.data.formats.csv_table import read_csv
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.experiment import read_stored
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 RAW = {"peers": 2, "statistics": "none", "test_share": 0}
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from torch import nn
 
 from dfl_unlearn import PeerData, evaluate, load_run, simulate, unlearn
@@ -18,11 +19,10 @@ from dfl_unlearn.data.formats.document_bytes_and_dates import (
     padded_bytes_to_texts,
     texts_to_padded_bytes,
 )
-from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
 from dfl_unlearn.experiment import build_parts, read_experiment, to_config
+from dfl_unlearn.simulation.training.defaults import converging
 
 DIGITS = PeerData.load("digits", peers=4)
 TABLE = pd.DataFrame(

@@ -10,11 +10,11 @@ import torch
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine import callbacks
-from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
-from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.experiment.compare_protocols import compare
+from dfl_unlearn.simulation.training.convergence_warnings import convergence_warning
+from dfl_unlearn.simulation.training.defaults import converging
 
 DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
 

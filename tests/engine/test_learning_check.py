@@ -8,7 +8,7 @@ import pytest
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 
 import dfl_unlearn as dfl
-from dfl_unlearn.engine.training.learning_check import NOT_LEARNED, not_learned_note
+from dfl_unlearn.simulation.training.learning_check import NOT_LEARNED, not_learned_note
 
 SLOW = pytest.mark.slow
 

@@ -27,7 +27,7 @@ from dfl_unlearn.errors import (
     MissingDataError,
 )
 from dfl_unlearn.experiment import read_experiment, run_experiment
-from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
+from dfl_unlearn.simulation.after_requests.light_cone import light_cone_peer_mask
 
 N, WIDTH = 6, 5
 

@@ -18,8 +18,6 @@ from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationCon
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.engine.training import memory_estimate
-from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -31,6 +29,8 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
+from dfl_unlearn.simulation.training import memory_estimate
+from dfl_unlearn.simulation.training.memory_estimate import peak_training_memory
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import load_topology
 

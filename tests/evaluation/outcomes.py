@@ -14,9 +14,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Cost
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

@@ -6,12 +6,6 @@ from dataclasses import fields, replace
 
 import numpy as np
 import pytest
-
-from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.evaluation.method_comparison import (
     FOUR,
     MINIMUM,
@@ -21,6 +15,12 @@ from dfl_unlearn.evaluation.method_comparison import (
     read_lines,
     write_lines,
 )
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, MissingInputError
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

@@ -10,7 +10,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn.accounting.references import NEW_BATCHES
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
+from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 
 DRAWS = torch.Generator().manual_seed(0)
 X = torch.rand(4, 12, 3, generator=DRAWS, dtype=torch.float64) / 2

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 import dfl_unlearn as dfl
-from dfl_unlearn.engine.training.setting_keywords import KEYWORDS, LOCAL_KEYWORDS
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -18,6 +17,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import read_experiment
 from dfl_unlearn.experiment.config_files import read_stored
 from dfl_unlearn.experiment.overrides import override
+from dfl_unlearn.simulation.training.setting_keywords import KEYWORDS, LOCAL_KEYWORDS
 from dfl_unlearn.topology.generators import topologies
 
 ROUNDS = 4

@@ -21,11 +21,11 @@ from fuzz.stored_targets import CRC, chained, committed_run, summed, tiny_run
 
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.results.ledgers import RunLedgers
 from dfl_unlearn.simulation.folder.checkpoint import _json_hash
 from dfl_unlearn.simulation.simulator import load_run, resume, simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun, state_digest
 from dfl_unlearn.tracing.save_traces import load_influence
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

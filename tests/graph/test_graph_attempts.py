@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
@@ -21,7 +22,6 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
-from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.idea import Idea

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 
 from dfl_unlearn import SimulationConfig, simulate
 from dfl_unlearn.data.forget import ForgetRequest
@@ -13,7 +14,6 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.graph.verify import Verifier

@@ -7,6 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from scipy.sparse import csr_array
 
 from dfl_unlearn import (
@@ -43,7 +44,6 @@ from dfl_unlearn.graph import (
 from dfl_unlearn.graph.data import apply_request, sorted_edges
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES
 from dfl_unlearn.graph.forget import forget
-from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.methods.graph_eraser import GraphEraser
 from dfl_unlearn.graph.networks.ridge import Ridge
 from dfl_unlearn.graph.training import train

@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from scipy.optimize import minimize
 from scipy.special import log_softmax
 
@@ -22,7 +23,6 @@ from dfl_unlearn.graph import GraphParts, Verifier, from_networkx
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.ridge import RidgeState
 from dfl_unlearn.graph.training import train
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from tests.graph.people import CONFIG, NAMES, inputs, people, trained, without
 
 REQUEST = ForgetRequest.graph(nodes=NAMES, by="name")

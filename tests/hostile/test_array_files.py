@@ -16,7 +16,6 @@ from safetensors.numpy import save_file
 from dfl_unlearn import PeerData, SimulationConfig, load_run, load_topology, simulate
 from dfl_unlearn._core.files.array_file import MAX_MEMBERS, read_arrays
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,
@@ -29,6 +28,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import build_parts, read_experiment, to_config
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 GOOD = {
     "float32": np.arange(6, dtype=np.float32).reshape(2, 3) / 7,

@@ -8,6 +8,11 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 import torch
+from dfl_unlearn.language.threats.reinfection import (
+    diluted,
+    dose_of_return,
+    round_of_return,
+)
 from small_language import TEXTS, whole
 
 from dfl_unlearn import (
@@ -31,11 +36,6 @@ from dfl_unlearn.language.models import (
     peers_of,
 )
 from dfl_unlearn.language.texts import Document
-from dfl_unlearn.language.threats.reinfection import (
-    diluted,
-    dose_of_return,
-    round_of_return,
-)
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack, insertion_rate
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.exact_influence import track_influence

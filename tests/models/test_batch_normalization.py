@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from method_names import row_methods
 from torch import nn
 
 from dfl_unlearn import (
@@ -40,7 +41,6 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
 )
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.single_model.interface import row_methods
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 REQUEST = ForgetRequest.samples(1, [0, 3, 4])

@@ -7,9 +7,9 @@ from torch import nn
 from torch.autograd.functional import hessian, jacobian
 
 from dfl_unlearn.errors import DflUnlearnError, UnsupportedModelError
-from dfl_unlearn.models import linearized
 from dfl_unlearn.models.curvature.objective_and_operators import PerSampleGradients
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
     Dropout,
     dropout_enabled,

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs, needs_a_compiler
+from one_peer import local_task
 from torch import nn
 from torch.nn import functional as F
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 DATA, REQUEST = blobs([30, 14, 22]), dfl.ForgetRequest.samples(2, [0, 3, 4, 9])

@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 import torch
+from dfl_unlearn.data.frozen_features import random_features
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 from dfl_unlearn import FlatModel, LocalSteps, PeerData, Trigger, backdoored, simulate
 from dfl_unlearn.data.datasets import Dataset
-from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.joined_peers import encode_samples
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model

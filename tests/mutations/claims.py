@@ -16,13 +16,13 @@ from unlearning.certificates import test_adaptivity, test_ledger_truth
 from dfl_unlearn.accounting import certificate
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.graph.networks.ridge import (
     RidgeState,
     last_layer_inputs,
     one_hot_node_labels,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.certificates.shared_assumptions import release_recipients
 from dfl_unlearn.unlearning.protocols.newton import variant_base_class

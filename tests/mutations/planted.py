@@ -19,10 +19,10 @@ from dfl_unlearn.accounting.rdp import RdpCurve
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.methods.rewind import certificate
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant

@@ -19,6 +19,7 @@ fire in at least 95 % of 20 seeds and to stay silent in all of them without the 
 
 import pytest
 import torch
+from minimizer import exact_minimizer
 from mutations import planted, watched
 from mutations.planted import BUGS, GUESS
 from noises import noise_of
@@ -26,10 +27,7 @@ from torch import nn
 
 from dfl_unlearn import ForgetRequest, LocalSteps, PeerData, SimulationConfig, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 QUICK = [bug for bug in BUGS if bug.detector != GUESS]  # that one trains 200 networks

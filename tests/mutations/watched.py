@@ -9,6 +9,8 @@ from unittest import mock
 
 import numpy as np
 import torch
+from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
+from minimizer import exact_minimizer
 from mutations import detectors
 from networks import blobs, full_batch, opposed_run, path4, r4_data, r4_request, ridge
 from noises import measured, noise_of
@@ -22,22 +24,18 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingRecordError, StaleModelError
-from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
 )
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

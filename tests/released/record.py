@@ -172,10 +172,10 @@ def extend_interface(place):
 
 def write_folders(release):
     """Write the inputs, the runs and the sweeps into the working directory."""
-    from dfl_unlearn.sweeps import Sweep, run_sweep
-    from dfl_unlearn.unlearning.store import commit_outcome
-
     from dfl_unlearn.experiment import read_experiment, run_experiment
+    from dfl_unlearn.experiment.sweeps.plan import Sweep
+    from dfl_unlearn.experiment.sweeps.run import run_sweep
+    from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
     rows = np.random.default_rng(0).normal(3, 2, (30, 2)).round(2)
     np.savez("rows.npz", inputs=rows.astype("float32"), labels=np.arange(30) % 2 + 1)

@@ -8,11 +8,11 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.reporting.results import corrected_results
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 HERE = Path(__file__).parent

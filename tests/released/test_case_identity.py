@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from dfl_unlearn.experiment.sweeps.earlier_digests import StructureDigester
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import ConfigMismatchError
 from dfl_unlearn.experiment.sweeps import case_input_digests
 from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
-from dfl_unlearn.experiment.sweeps.earlier_digests import StructureDigester
 from dfl_unlearn.graph import load_graph, partition_graph, peers_of
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from tests.released.user_objects import MODELS, identities, objects
 
 REQUEST = dfl.ForgetRequest.samples(1, [0, 2])

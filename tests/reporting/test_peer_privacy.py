@@ -16,7 +16,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.run_events import ServedRequests
 from dfl_unlearn.reporting.results.figure_data import spent_epsilon
-from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
+from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 
 DRAWS = torch.Generator().manual_seed(1)
 INPUTS = torch.rand(80, 3, generator=DRAWS) / 2

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-
 from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
+
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 
 SCRIPTS = Path(__file__).parents[2] / "experiments"

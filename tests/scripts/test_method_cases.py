@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from dfl_unlearn.evaluation.method_comparison import FOUR
 
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate
-from dfl_unlearn.evaluation.method_comparison import FOUR
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 
 SCRIPTS = Path(__file__).parents[2] / "experiments"

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from method_names import row_methods
 
 from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 SCRIPTS = Path(__file__).parents[2] / "experiments"
 HEAD = '[recipes]\nversion = 1\ndata = "digits"\noracle_tuned = true\ntuned = "so"\n'

@@ -14,9 +14,9 @@ from sequences.worlds import ONE_PEER, World
 from dfl_unlearn import ForgetRequest, pairwise_epsilon, simulate
 from dfl_unlearn.accounting.certificate import CLAIMED, NEVER_HAD
 from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_without
-from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
 
 VIEWS = ("view", "view_joint")
 ROUNDING = 1e-9

@@ -13,7 +13,6 @@ from networks import blobs
 
 from dfl_unlearn import resume
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,
@@ -26,6 +25,7 @@ from dfl_unlearn.simulation.folder import checkpoint
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.resuming import open_for_resuming
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.training.resumable_state import TrainingSnapshot
 
 DATA = blobs([6, 5, 4])
 CONFIG = SimulationConfig(

@@ -8,6 +8,10 @@ from functools import partial
 import pandas as pd
 import pytest
 import torch
+from dfl_unlearn.experiment.sweeps.earlier_digests import (
+    ReleasedDigester,
+    released_digests,
+)
 from torch import nn
 
 from dfl_unlearn import (
@@ -19,10 +23,6 @@ from dfl_unlearn import (
     load_run,
     resume,
     simulate,
-)
-from dfl_unlearn.experiment.sweeps.earlier_digests import (
-    ReleasedDigester,
-    released_digests,
 )
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3, with_earlier_rules

@@ -170,7 +170,7 @@ def test_a_commit_of_a_changed_file_removes_nothing(stored):
 
 
 def test_a_method_gets_what_it_kept_the_last_time(stored):
-    from dfl_unlearn.unlearning.single_model.build_task import local_task
+    from one_peer import local_task
 
     run = stored.replaced(
         personal={1: {"kept": torch.arange(3), PINNED: torch.ones(stored.model.size)}}

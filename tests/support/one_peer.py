@@ -9,7 +9,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.single_model.build_task import local_task
+from dfl_unlearn.unlearning.single_model.build_task import task_builder
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 
 ROWS = (0, 3, 5, 8, 13, 21)
@@ -50,3 +50,8 @@ def a_class(run, class_id=1, **fields):
 def act(method, task, seed=0):
     """Run a method on no more of a task than it says it uses."""
     return method.unlearn(only(task, uses_of(method)), RngTree(seed))
+
+
+def local_task(run, request, peer=None, *, budget=None, ledger=None):
+    """One peer's task; None is the requester."""
+    return task_builder(run, request)(peer, budget=budget, ledger=ledger)

@@ -29,8 +29,8 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.models import linearized
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import mlp, models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn

@@ -17,9 +17,9 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.after_requests.light_cone import light_cone_peer_mask
 from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
-from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 
 DATA = PeerData.load("gaussian-classes", peers=4)
 OTHER = PeerData.load("gaussian-classes", peers=40, seed=1)

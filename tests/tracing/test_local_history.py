@@ -7,9 +7,9 @@ import torch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import (
     known_objective_constants,

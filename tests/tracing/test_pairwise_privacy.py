@@ -33,7 +33,6 @@ from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.failures.fault_models import MessageLoss
-from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
@@ -42,6 +41,9 @@ from dfl_unlearn.errors import (
     UnknownPeerError,
 )
 from dfl_unlearn.reporting.html.runs.pairwise_privacy import pairwise_privacy_section
+from dfl_unlearn.simulation.training.privacy_spending import (
+    spend_training_privacy_budget,
+)
 from dfl_unlearn.tracing.pairwise_privacy import PairwiseLoss
 
 

@@ -6,13 +6,13 @@ from typing import ClassVar
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import blobs, full_batch, r4_data, ridge
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
     InvalidTypeError,
@@ -23,11 +23,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.simulator import retrain, simulate
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

@@ -169,7 +169,7 @@ def test_names_of_users_cannot_write_to_the_terminal_or_the_page(run):
 
 
 def test_a_state_without_training_prints_too(run):
-    from dfl_unlearn.engine.trained_run import TrainedRun
+    from dfl_unlearn.simulation.trained_run import TrainedRun
 
     given = TrainedRun.from_states(run.topology, run.data, run.model, run.state.params)
     assert "0 rounds, seed 0" in str(given)

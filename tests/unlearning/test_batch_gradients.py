@@ -6,6 +6,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs
 from torch import nn
 
@@ -26,7 +27,6 @@ from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient
 from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import Adam
 

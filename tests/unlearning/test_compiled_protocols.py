@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs, needs_a_compiler
 from torch import nn
 
@@ -19,7 +20,6 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 

@@ -16,15 +16,16 @@ from sequences.settings import REQUESTS, SETTINGS
 from sequences.table import FIRST_HELD_OUT, covered_test_rows
 from sequences.worlds import Player, World
 
-from dfl_unlearn.engine import trained_run
 from dfl_unlearn.models.curvature import subsampled_newton
-from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
+from dfl_unlearn.simulation import trained_run
+from dfl_unlearn.simulation.after_requests import later_retraining
+from dfl_unlearn.simulation.after_requests.light_cone import light_cone_peer_mask
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
-from dfl_unlearn.unlearning.requests import later_retraining, residual_influence
+from dfl_unlearn.unlearning.requests import residual_influence
 
 SLOW = pytest.mark.slow
 RETRAININGS = ("retrain", "short-retrain", "fast-retrain")

@@ -14,6 +14,7 @@ from generators import (
     peers,
     trained,
 )
+from method_names import row_methods
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import (
@@ -25,7 +26,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.single_model.interface import Budget, methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

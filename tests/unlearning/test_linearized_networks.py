@@ -23,7 +23,7 @@ from dfl_unlearn.errors import (
     RefusedError,
     UnsupportedModelError,
 )
-from dfl_unlearn.models import linearized
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import logistic, mlp
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.train_from_linearized import train_ordinary

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import dfl_unlearn as dfl
-from dfl_unlearn.engine.training import memory_estimate
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.evaluation import peer_sample
 from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.simulation.training import memory_estimate
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 
 PEERS, LEAVING = 150, dfl.ForgetRequest.whole_peer(7, departure="leave")

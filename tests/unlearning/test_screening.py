@@ -9,7 +9,6 @@ from networks import blobs, full_batch, r4_data, r4_request, ridge
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import CarriedOut, state_digest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -21,6 +20,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import load_run, simulate
+from dfl_unlearn.simulation.trained_run import CarriedOut, state_digest
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

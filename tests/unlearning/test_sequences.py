@@ -14,9 +14,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import PrivacyBudgetExceededError
 from dfl_unlearn.simulation.simulator import load_run, simulate
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols

@@ -81,11 +81,11 @@ def flower(
     [bold]dfl-unlearn flower my-app num-server-rounds=20 --forget-peer 3[/bold].
     """
     from dfl_unlearn._core.files.config_file import parse_override
-    from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
     from dfl_unlearn.flower import run_app
     from dfl_unlearn.flower.app_loading import load_app
     from dfl_unlearn.reporting.results.flower_app import AppView, check_output_folder
     from dfl_unlearn.simulation.folder.run_folder import RunFolder, runs_root
+    from dfl_unlearn.simulation.training.memory_estimate import skip_memory_checks
 
     config = {".".join(k): value for k, value in map(parse_override, settings or ())}
     check_output_folder(out or runs_root(runs), shared=out is None)

@@ -14,9 +14,9 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 Canaries = Literal["none", "flipped", "aligned", "dirac"]

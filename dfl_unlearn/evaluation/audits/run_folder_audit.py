@@ -1,7 +1,6 @@
 """Audits of the outcomes in a run folder."""
 
 from dfl_unlearn._core.progress import phase
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
@@ -9,6 +8,7 @@ from dfl_unlearn.evaluation.audits.audit import (
     one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.save_results import save_audit
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

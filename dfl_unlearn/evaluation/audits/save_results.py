@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.audits.result import AuditResult, AuditTest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.stale_runs import check_destination
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

@@ -20,7 +20,6 @@ from torch import Tensor
 from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.scoring.inference import row_blocks
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import NumericalError, RefusedError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
@@ -38,6 +37,7 @@ from dfl_unlearn.evaluation.twin.controls import (
     with_other_rounding,
 )
 from dfl_unlearn.evaluation.twin.twin_outcome import twin_outcome
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 
 _PARAMETERS, _PREDICTIONS, _ALIGNED = range(3)

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -16,7 +16,6 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.training.setting_keywords import KEYWORDS
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.experiment.schema import (
     DataSection,
@@ -25,6 +24,7 @@ from dfl_unlearn.experiment.schema import (
     TopologySection,
 )
 from dfl_unlearn.experiment.sweeps.axes import MAX_CASES
+from dfl_unlearn.simulation.training.setting_keywords import KEYWORDS
 from dfl_unlearn.topology.graph import Topology
 
 Named = list[tuple[str, Any]]

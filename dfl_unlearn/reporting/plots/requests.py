@@ -8,7 +8,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core.stats import format_bytes
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import percent_axis
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -29,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.requests import (
 )
 from dfl_unlearn.reporting.results.figure_data.training import with_unknown_costs
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @plots.register("requests")

@@ -13,7 +13,6 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
@@ -38,6 +37,7 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
 from dfl_unlearn.simulation.simulator import load_run
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
 from dfl_unlearn.tracing.peer_influence import COURSE_REMEDY, refuse_request_as_peer

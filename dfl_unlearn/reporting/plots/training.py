@@ -12,7 +12,6 @@ from matplotlib.lines import Line2D
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.plots._style import (
     CURVES,
     GREY,
@@ -58,6 +57,7 @@ from dfl_unlearn.reporting.results.figure_data.training import (
     score_vs_rounds_curves,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @plots.register("accuracy")

@@ -7,10 +7,6 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.scored_backdoor import ambiguous_backdoor_note
 from dfl_unlearn.engine.sample_privacy import describe_weak_privacy
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.convergence_warnings import is_score_clearly_better
-from dfl_unlearn.engine.training.defaults import has_default_steps
-from dfl_unlearn.engine.training.learning_check import not_learned_note
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
@@ -23,6 +19,10 @@ from dfl_unlearn.reporting.results.trial import Trial, Worlds
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.convergence_warnings import is_score_clearly_better
+from dfl_unlearn.simulation.training.defaults import has_default_steps
+from dfl_unlearn.simulation.training.learning_check import not_learned_note
 from dfl_unlearn.unlearning.apply import describe_weak_delta
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.retrain import Retrain

@@ -15,7 +15,6 @@ from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import VACUOUS, VACUOUS_ABOVE, Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
-from dfl_unlearn.engine.training.learning_check import NOT_LEARNED
 from dfl_unlearn.evaluation.training_scores import (
     EPSILON,
     VACUOUS_TRAINING,
@@ -37,6 +36,7 @@ from dfl_unlearn.reporting.results.influence_notes import (
 from dfl_unlearn.reporting.results.merged_trials import reference_row
 from dfl_unlearn.reporting.results.missing_results import MISSING, NOT_RUN, missing_note
 from dfl_unlearn.reporting.results.trial import Trial, Worlds
+from dfl_unlearn.simulation.training.learning_check import NOT_LEARNED
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     PLANTED_WORD,

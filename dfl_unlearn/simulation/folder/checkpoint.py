@@ -39,7 +39,6 @@ from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.failures.faults_per_shard import FaultCounter
-from dfl_unlearn.engine.training.resumable_state import Array, TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,
@@ -53,6 +52,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER, stored_ledger_head
 from dfl_unlearn.simulation.folder.topology_and_history import ROUND
+from dfl_unlearn.simulation.training.resumable_state import Array, TrainingSnapshot
 
 _log = logging.getLogger(__name__)
 

@@ -33,7 +33,6 @@ from dfl_unlearn.engine.personal_state import (
     tensors_digest,
 )
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     CorruptStateError,
     InputFileError,
@@ -46,6 +45,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import sketch
 from dfl_unlearn.simulation.folder.format_version import JOINS, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import overwrite_forgotten_samples
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.trained_run import state_digest
 
 _log = logging.getLogger(__name__)
 

@@ -14,11 +14,11 @@ from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.references import NEVER_HAD
 from dfl_unlearn.engine.run_events import CORRECTS, EVENTS, TRAINS, RunEvent, Source
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.privacy_spending import has_private_account
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import PLATFORMS
 from dfl_unlearn.simulation.folder.format_version import ERASED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.privacy_spending import has_private_account
 
 _log = logging.getLogger(__name__)
 

@@ -24,8 +24,6 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.commit_request import FINAL
@@ -43,6 +41,8 @@ from dfl_unlearn.simulation.folder.topology_and_history import (
     read_round_metrics,
     read_topology,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.loop import TrainingPlan, train
 
 TRANSFORM = "feature-transform.safetensors"
 _PROBES = 16

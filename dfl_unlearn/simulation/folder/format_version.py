@@ -10,8 +10,8 @@ from typing import Any
 
 from dfl_unlearn.engine.run_events import EVENTS
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
-from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.trained_run import IMPORTED
 
 FORMAT = 8
 NEXT = "next"

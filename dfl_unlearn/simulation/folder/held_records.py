@@ -17,7 +17,6 @@ from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.sample_checksums import of_texts
 from dfl_unlearn.data.source_row_positions import without_departed_tests
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     DataMismatchError,
     InvalidForgetSetError,
@@ -32,6 +31,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     GRAPH,
     RETAINED,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 PREFIX = "records/"
 """That of the arrays of ``layout_arrays`` in the layout's file."""

@@ -17,13 +17,13 @@ from torch import Tensor
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.engine.personal_state import tensors_digest
-from dfl_unlearn.engine.training.pausable_stopwatch import (
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training.pausable_stopwatch import (
     add_cached_work_seconds,
     read_work_clock,
     untimed,
 )
-from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 
 _log = logging.getLogger(__name__)

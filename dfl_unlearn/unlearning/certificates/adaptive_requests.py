@@ -30,7 +30,7 @@ from dfl_unlearn.accounting.certificate import PRIVATE_BEFORE
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 def adaptive_request_assumptions(

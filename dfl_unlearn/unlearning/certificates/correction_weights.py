@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import MissingRecordError, UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import (
@@ -28,6 +27,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.derivative_by_trainer import check_differentiable
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import resolvent_weights

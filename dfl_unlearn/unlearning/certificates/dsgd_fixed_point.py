@@ -36,12 +36,12 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
     why_dsgd_theory_fails,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
 
 _CHUNK_PEERS = 16

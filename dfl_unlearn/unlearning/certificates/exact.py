@@ -6,7 +6,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD, NEW_BATCHES
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
 certify_without_noise = partial(

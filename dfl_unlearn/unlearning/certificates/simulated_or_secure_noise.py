@@ -6,8 +6,8 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InsecureNoiseError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 NOT_REPEATABLE = (
     "the noise came from the operating system: this outcome cannot be reproduced, "

@@ -6,8 +6,8 @@ from typing import Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 Rate = float | Literal["restart", "last"]
 

@@ -11,7 +11,7 @@ import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

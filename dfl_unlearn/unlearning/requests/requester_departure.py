@@ -16,9 +16,9 @@ from dataclasses import replace
 from dfl_unlearn._core import peer_names
 from dfl_unlearn.accounting.certificate import with_reference
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.failures.absent_owners import without_models_of
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.simulation.absent_owners import without_models_of
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.chosen_options import with_options
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state

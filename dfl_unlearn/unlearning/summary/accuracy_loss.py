@@ -24,8 +24,8 @@ from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import personalized_params
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.convergence_warnings import format_score
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.convergence_warnings import format_score
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.recovery_curve import (

@@ -31,10 +31,10 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.models.image_judge import Judge
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.recovery_curve import MOST_PEERS
 from dfl_unlearn.unlearning.summary.forgetting_note import (

@@ -3,9 +3,6 @@ import math
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
 from dfl_unlearn.accounting.bounds.deletion_capacity import (
     convex_rate,
     deletion_capacity,
@@ -17,6 +14,9 @@ from dfl_unlearn.accounting.bounds.deletion_capacity import (
     strongly_convex_rate,
     walk_deletion_capacity,
 )
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 from dfl_unlearn.rng import RngTree

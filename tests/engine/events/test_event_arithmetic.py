@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from dfl_unlearn import ForgetRequest
+from dfl_unlearn.engine.events.influence_through_merges import mixing_weights_of_sources
 from dfl_unlearn.engine.events.local_steps import TurnExecutor
 from dfl_unlearn.engine.events.round_operations import LocalTurn
 from dfl_unlearn.engine.failures.plan import Delay, MessageLoss, ScheduledChurn
@@ -22,7 +23,6 @@ from dfl_unlearn.tracing.exact_influence import (
     track_influence,
     who_influenced,
 )
-from dfl_unlearn.tracing.influence_through_merges import mixing_weights_of_sources
 from tests.engine.events.event_cases import (
     L2,
     RATE,

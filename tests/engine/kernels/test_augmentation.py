@@ -26,13 +26,13 @@ from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.kernels.augmentation import Augmentation
 from dfl_unlearn.engine.rounds.local_training import LocalData, batch_plan
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingDataError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 

@@ -32,10 +32,10 @@ from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.after_requests.light_cone import light_cone_peer_mask
 from dfl_unlearn.simulation.folder.config_and_request_json import config_to_dict
 from dfl_unlearn.simulation.training_cache.training_key import training_key
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
-from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune

@@ -10,9 +10,9 @@ from torch.nn import functional
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.engine.kernels.loops import channels_last
-from dfl_unlearn.engine.training import kernel_timing
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.training import kernel_timing
 
 DATA = PeerData.load("digits", peers=4, seed=0)
 LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=16, batch_size=4))

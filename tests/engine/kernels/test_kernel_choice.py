@@ -18,11 +18,11 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.kernels import selection
-from dfl_unlearn.engine.trained_run import continuation_config
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import retrain
+from dfl_unlearn.simulation.trained_run import continuation_config
 
 LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=32, batch_size=4))
 DATA = PeerData.load("digits", peers=8, seed=0)

@@ -13,9 +13,9 @@ from dfl_unlearn.engine.messages.pre_request_exposure import (
     messages_by_owner,
 )
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import Constant, TopologySequence
 from dfl_unlearn.unlearning.apply import unlearn

@@ -19,7 +19,6 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
-from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -34,6 +33,9 @@ from dfl_unlearn.simulation.simulator import (
     load_run,
     samples_per_round,
     simulate,
+)
+from dfl_unlearn.simulation.training.privacy_spending import (
+    spend_training_privacy_budget,
 )
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.exact_influence import track_influence

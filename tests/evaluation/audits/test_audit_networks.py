@@ -11,7 +11,7 @@ from worlds import BOUND, REQUEST, trained
 from dfl_unlearn import NewtonFisher, simulate
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon, audit_noise_std
-from dfl_unlearn.models import linearized
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols import noisy_fine_tune
 from dfl_unlearn.unlearning.protocols.baselines import dp_gossip_certificate, langevin

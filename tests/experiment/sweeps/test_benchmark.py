@@ -35,6 +35,7 @@ from dfl_unlearn import (
     simulate,
     tune,
 )
+from dfl_unlearn._core.text_table import escape_latex
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import runner
 from dfl_unlearn.experiment.sweeps import run
@@ -42,7 +43,6 @@ from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.registry import ADDED_NAMES
-from dfl_unlearn.reporting.results.text_table_formats import escape_latex
 
 PEER = ForgetRequest.whole_peer(1)
 NAME = '=a&b_{c} 5% #$~^\\ <i>|"[é] β -- 北'

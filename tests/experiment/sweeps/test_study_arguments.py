@@ -6,6 +6,7 @@ from dataclasses import replace
 import networkx as nx
 import numpy as np
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, SimulationConfig, Sweep, benchmark
@@ -13,7 +14,6 @@ from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.experiment import read_experiment
 from dfl_unlearn.experiment.sweeps.listed_values import named_values
 from dfl_unlearn.graph import GraphParts, from_networkx, peers_of
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 pytestmark = pytest.mark.long
 

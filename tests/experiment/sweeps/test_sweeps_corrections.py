@@ -12,10 +12,10 @@ from sweep_base import forgetting
 from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData, load_run, unlearn
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.reuse import reusing_data
-from dfl_unlearn.engine.training.pausable_stopwatch import add_cached_work_seconds
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training.pausable_stopwatch import add_cached_work_seconds
 from dfl_unlearn.simulation.training_cache.shared_corrections import sharing_corrections
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.unlearning.protocols.newton import shared_solve

@@ -3,17 +3,15 @@
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import full_batch, l6_data, logistic4, path4, r4_data, r4_request, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.newton import newton_minimize, newton_step
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.load_and_save import load_topology
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 FULL = [-0.1700389253, -0.2287810290]
 RETAINED = {

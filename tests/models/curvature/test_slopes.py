@@ -11,6 +11,7 @@ gradient that grows as the root of m, and powers of half the size.
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import full_batch
 
 from dfl_unlearn.data.forget import ForgetRequest
@@ -20,10 +21,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 N, N_U, P, LAMBDA = 6, 200, 5, 0.05
 REMOVED = [2, 10, 20, 50, 100]

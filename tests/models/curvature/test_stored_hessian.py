@@ -8,7 +8,6 @@ import torch
 from scipy.special import softmax
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.models import linearized
 from dfl_unlearn.models.curvature.stored.newton_step import (
     gradient_and_hessian_sums,
     newton_step,
@@ -16,6 +15,7 @@ from dfl_unlearn.models.curvature.stored.newton_step import (
     rounding_error_bound,
 )
 from dfl_unlearn.models.curvature.stored.packed_symmetric import unpack_triangle
+from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import linear, logistic, mlp
 
 

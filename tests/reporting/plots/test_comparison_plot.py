@@ -3,14 +3,14 @@
 from itertools import pairwise
 
 import pytest
+from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
+from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
 from dfl_unlearn.reporting.plots._style import STYLE
-from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 
 METHODS = ("salun", "salun + dual", "r2d", "ssd", "scrub", "sfron", "fine-tune")
 

@@ -16,9 +16,9 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve

@@ -7,7 +7,6 @@ import pytest
 
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn.engine.training.defaults import has_default_steps
 from dfl_unlearn.reporting.results.case_notes import (
     CaseNote,
     notes_from_json,
@@ -18,6 +17,7 @@ from dfl_unlearn.reporting.results.missing_results import missing_reason
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.table_notes import select_notes
 from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.simulation.training.defaults import has_default_steps
 
 
 def trial(method, seed, *notes, after=0.9, **fields):

@@ -7,6 +7,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from minimizer import exact_minimizer
 from networks import blobs, full_batch, path4, r4_data, r4_request, ridge
 
 from dfl_unlearn import load_topology
@@ -23,10 +24,7 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     newton_solve_fixed_point,
     solve_newton_system_by_gossip,
 )
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.fine_tune import DescentBounds
 
 FULL = [

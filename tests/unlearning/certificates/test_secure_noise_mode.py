@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import blobs, full_batch
 from safetensors.torch import load_file
 
@@ -30,7 +31,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton

@@ -25,9 +25,9 @@ from dfl_unlearn.accounting.certificate import (
     with_condition,
 )
 from dfl_unlearn.accounting.references import NEW_BATCHES, OWN_RECIPE
+from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 from dfl_unlearn.unlearning.methods.retrain import Retrain as RetrainMethod
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
-from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
 
 X = torch.rand(3, 12, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(12) % 2

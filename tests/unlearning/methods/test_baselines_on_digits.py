@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from one_peer import local_task
 
 from dfl_unlearn.data.datasets import digits
 from dfl_unlearn.data.forget import ForgetRequest
@@ -30,7 +31,6 @@ from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.methods.sisa import Sisa, SisaEnsemble
 from dfl_unlearn.unlearning.methods.ssd import Ssd
 from dfl_unlearn.unlearning.methods.unsir import Unsir
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 

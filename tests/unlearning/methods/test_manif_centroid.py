@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
+from one_peer import local_task
 from oracles import manifold as oracle
 
 from dfl_unlearn.data.batch import TensorBatch
@@ -17,7 +18,6 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.manif_centroid import ManifCentroid
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 

@@ -9,6 +9,7 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
+from one_peer import local_task
 
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
@@ -24,7 +25,6 @@ from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.random_label import RandomLabel
 from dfl_unlearn.unlearning.methods.salun import SalUn
 from dfl_unlearn.unlearning.methods.sfron import SfRon
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from networks import blobs
+from one_peer import local_task
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -16,7 +17,6 @@ from dfl_unlearn.unlearning.methods.mode_connectivity import (
     fit_bezier_control_point,
     quadratic_bezier_point,
 )
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
-from one_peer import ROWS, act, mlp, samples, trained
+from one_peer import ROWS, act, local_task, mlp, samples, trained
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
@@ -18,7 +18,6 @@ from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe

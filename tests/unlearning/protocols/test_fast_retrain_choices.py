@@ -7,16 +7,16 @@ from dataclasses import replace
 import networkx as nx
 import pytest
 import torch
-from networks import blobs
-
-import dfl_unlearn as dfl
-from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_6,
     VERSION_0_7,
     algorithms_of,
 )
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from minimizer import exact_minimizer
+from networks import blobs
+
+import dfl_unlearn as dfl
+from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.unlearning.chosen_options import completed_options
 from dfl_unlearn.unlearning.protocols.summed_steps.centre import centre_of
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import StepPlan

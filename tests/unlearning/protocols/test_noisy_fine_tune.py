@@ -9,10 +9,10 @@ from worlds import REQUEST, trained, watching
 
 from dfl_unlearn import ForgetRequest, RrDu, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, SensitivityUnprovenError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 

@@ -11,7 +11,7 @@ import pytest
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, unlearn
 from dfl_unlearn.errors import RefusedError
-from dfl_unlearn.unlearning.requests import table_statistics
+from dfl_unlearn.simulation.after_requests import table_statistics
 
 SIZES = (70, 45, 60, 50, 80, 55)
 OWNER, FAR = 0, 4

@@ -7,6 +7,11 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_5,
+    VERSION_0_6,
+    algorithms_of,
+)
 from matplotlib.text import Text
 from sequences.settings import FOUR_FAULTS
 
@@ -14,11 +19,6 @@ import dfl_unlearn as dfl
 from dfl_unlearn import FaultPlan, ForgetRequest, MessageLoss, ScheduledChurn, unlearn
 from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.errors import RefusedError, UnknownPeerError, UnsupportedRequestError
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_5,
-    VERSION_0_6,
-    algorithms_of,
-)
 from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import protocols, unlearners
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests

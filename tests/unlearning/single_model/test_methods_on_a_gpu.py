@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 import torch
+from method_names import row_methods
+from one_peer import local_task
 from stand_in_device import KIND, StandIn
 from torch import nn
 
@@ -12,8 +14,7 @@ from dfl_unlearn import FlatModel, ForgetRequest, PeerData, SimulationConfig, si
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
-from dfl_unlearn.unlearning.single_model.build_task import local_task
-from dfl_unlearn.unlearning.single_model.interface import Budget, methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 CLASS, SAMPLES = ForgetRequest.class_(1), ForgetRequest.samples(0, [0, 1])

@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 from alternating_tasks import MODEL, task_of
+from method_names import row_methods
 
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidTypeError
 from dfl_unlearn.rng import RngTree
@@ -21,7 +22,7 @@ from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
     alternate_forget_retain_steps,
     cosine_decay,
 )
-from dfl_unlearn.unlearning.single_model.interface import Budget, methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 BOTH = (RandomLabel, SalUn, Scrub, SfRon, NegGradPlus)

@@ -30,12 +30,12 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.extractors import random_features, with_features
-from dfl_unlearn.engine.training import loop
-from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.errors import ReplayDivergedError, StoreCorruptError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder import cross_platform_tolerance
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training import loop
+from dfl_unlearn.simulation.training.curvature_statistics import Statistics
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome

@@ -18,9 +18,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.accounting.bounds.langevin import accumulated_noise_std
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
@@ -34,6 +32,10 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.privacy_spending import (
+    spend_training_privacy_budget,
+)
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.contracts import Outcome

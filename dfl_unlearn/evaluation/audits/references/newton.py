@@ -8,7 +8,6 @@ from torch import Tensor
 
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rounds.global_objective import network_objective
-from dfl_unlearn.engine.training.curvature_statistics import statistics_kind
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
@@ -22,6 +21,7 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.training.curvature_statistics import statistics_kind
 from dfl_unlearn.tracing.independent_trainings import continue_replicas
 from dfl_unlearn.unlearning.certificates.correction_weights import correction_weights
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

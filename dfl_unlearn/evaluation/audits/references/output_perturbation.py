@@ -8,7 +8,6 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
@@ -24,6 +23,7 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 

@@ -14,7 +14,6 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
@@ -32,6 +31,7 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 # At most one entry, which is dropped with its run.

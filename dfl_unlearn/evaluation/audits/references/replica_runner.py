@@ -10,9 +10,9 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import Phase, phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import BLOCK_REPLICAS
 
 Progress = Callable[[str, int, int], None]

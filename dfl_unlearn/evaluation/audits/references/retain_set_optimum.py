@@ -20,10 +20,10 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import newton_minimize
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
     newton_solve_fixed_point,

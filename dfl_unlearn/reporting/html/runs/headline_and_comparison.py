@@ -5,7 +5,6 @@ from typing import Literal, NamedTuple
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.engine.trained_run import describe_events
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
 from dfl_unlearn.reporting.results.comparison_rows import (
@@ -20,6 +19,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.trained_run import describe_events
 from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON
 
 

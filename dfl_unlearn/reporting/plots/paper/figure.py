@@ -24,7 +24,6 @@ from matplotlib.text import Text
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.plots._style import STYLE, WIDTH
@@ -45,6 +44,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.simulation.folder.stale_runs import check_destination
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
 if TYPE_CHECKING:

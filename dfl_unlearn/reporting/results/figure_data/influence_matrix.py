@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.after_requests import exactly_removed_peers
 from dfl_unlearn.tracing.exact_influence import (
     affordable_replay_mode,

@@ -4,13 +4,13 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.results.figure_data.spent_epsilon import SpentEpsilon
 from dfl_unlearn.reporting.results.figure_data.training import (
     Moment,
     check_same_score,
     moments_of,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True)

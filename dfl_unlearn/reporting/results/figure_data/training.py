@@ -15,8 +15,6 @@ from dfl_unlearn.engine.personal_state import peers_with_operators, personalized
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History, peer_scores
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.run_events import request_rounds
-from dfl_unlearn.engine.run_traffic import training_traffic
-from dfl_unlearn.engine.trained_run import TrainedRun, describe_curve_test_samples
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
@@ -26,6 +24,8 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     value_range_over_peers,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.run_traffic import training_traffic
+from dfl_unlearn.simulation.trained_run import TrainedRun, describe_curve_test_samples
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,9 +7,9 @@ import torch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,

@@ -36,11 +36,11 @@ from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
-from dfl_unlearn.engine.training.loop import initial_state
 from dfl_unlearn.errors import SensitivityUnprovenError
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.loop import initial_state
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, repeated_training

@@ -14,10 +14,10 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.offloading import offloaded
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, OptimizerKind
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes, run_check

@@ -8,8 +8,8 @@ from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     adaptive_request_assumptions,
     is_adaptive_not_covered_by_dp,

@@ -7,13 +7,13 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.errors import (
     NumericalError,
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_multiple_peers,

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
     newton_solve_fixed_point,

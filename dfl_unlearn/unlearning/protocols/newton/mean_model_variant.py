@@ -34,8 +34,6 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.failures.absent_owners import lacks_owner
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
     check_block_sizes,
@@ -47,6 +45,8 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
     check_labels_can_be_sampled,
 )
+from dfl_unlearn.simulation.absent_owners import lacks_owner
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,

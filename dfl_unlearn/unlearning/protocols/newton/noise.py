@@ -26,7 +26,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 
 _SAFE = 1 + 1e-9  # margin on secure noise, since sums of RDP curves round up

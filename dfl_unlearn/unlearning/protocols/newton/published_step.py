@@ -44,8 +44,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 

@@ -47,10 +47,10 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingRecordError
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (

@@ -7,9 +7,9 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.curvature_statistics import Statistics
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, keeps_divisors
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     forget_counts_by_owner,

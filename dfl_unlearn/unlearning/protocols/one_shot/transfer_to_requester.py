@@ -13,8 +13,8 @@ from itertools import pairwise
 import networkx as nx
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.curvature_statistics import Statistics
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.curvature_statistics import Statistics
 from dfl_unlearn.unlearning.context import ProtocolContext
 
 

@@ -18,8 +18,8 @@ from scipy.sparse import csr_array
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import (
     Walk,

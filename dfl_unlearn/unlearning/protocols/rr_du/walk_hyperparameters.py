@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.simulation.simulator import samples_per_round
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import (
     Adam,

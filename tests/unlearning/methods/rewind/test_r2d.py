@@ -4,6 +4,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from one_peer import local_task
 from oracles import rewinding as oracle
 from torch import nn
 
@@ -40,7 +41,6 @@ from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.methods.rewind.rounding_error import training_rounding_bound
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask, only
 
 GONE = (0, 3, 5, 8)

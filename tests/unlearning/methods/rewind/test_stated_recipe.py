@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from one_peer import local_task
 from torch import nn
 
 import dfl_unlearn as dfl
@@ -16,7 +17,6 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.retrain import Retrain
-from dfl_unlearn.unlearning.single_model.build_task import local_task
 
 STEPS, REWOUND, RATE, DECAY = 10, 4, 0.3, 0.02
 DRAWS = torch.Generator().manual_seed(0)

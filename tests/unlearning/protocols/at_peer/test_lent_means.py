@@ -6,12 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
 from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.at_peer import mean_delta_variant

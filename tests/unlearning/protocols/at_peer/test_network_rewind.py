@@ -16,7 +16,6 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
@@ -28,6 +27,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.apply import unlearn

@@ -15,7 +15,6 @@ from dfl_unlearn.accounting.mechanisms import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
@@ -25,6 +24,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import load_run, simulate
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import baselines, protocols, unlearners
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 
 from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
@@ -12,7 +13,7 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import ReplayDivergedError, UnsupportedRequestError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.baselines.fed_eraser import FedEraser
 from dfl_unlearn.unlearning.protocols.baselines.fed_recovery import FedRecovery

@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_7, algorithms_of
 from networks import needs_a_compiler
 from torch import nn
 
 import dfl_unlearn as dfl
 from dfl_unlearn.models.curvature import running_fisher
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_7, algorithms_of
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.compiled_passes import CompiledPasses
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from minimizer import exact_minimizer
 from networks import blobs, full_batch, l6_data, logistic4, r4_data, ridge
 from noises import measured
 
@@ -16,10 +17,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 

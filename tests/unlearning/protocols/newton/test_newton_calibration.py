@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import blobs
 from noises import measured, noise_of
 
@@ -19,7 +20,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)

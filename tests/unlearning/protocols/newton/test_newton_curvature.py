@@ -5,6 +5,7 @@ import re
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from networks import blobs, full_batch
 from noises import measured, noise_of
 from torch import nn
@@ -14,7 +15,6 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     ResidualExceedsCapError,
@@ -25,8 +25,8 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 

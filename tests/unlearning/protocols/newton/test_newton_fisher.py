@@ -10,6 +10,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from minimizer import exact_minimizer
 from networks import blobs, full_batch, l6_data, logistic4
 from noises import measured, noise_of, share_noise
 from sklearn.datasets import load_diabetes
@@ -37,7 +38,6 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton import correction_solvers
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant

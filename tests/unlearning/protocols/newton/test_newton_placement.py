@@ -7,6 +7,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from minimizer import exact_minimizer
 from networks import blobs, full_batch
 from noises import measured, noise_of, share_noise
 
@@ -38,10 +39,7 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
     newton_solve_fixed_point,
 )
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from noises import measured, noise_of
 from numpy.linalg import norm
 from uneven_network import OWNER, N, Removal, every_removal
 
 from dfl_unlearn import NewtonFisher
 from dfl_unlearn.errors import DflUnlearnError, ResidualExceedsCapError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 OWN_MODELS = NewtonFisher.preset("own-models")
 ONE_STEP = replace(NewtonFisher.preset("wu2026"), recovery_rounds=0, sparsify=None)

@@ -9,6 +9,7 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from minimizer import exact_minimizer
 from networks import blobs, full_batch
 from noises import measured, noise_of, share_noise
 
@@ -35,10 +36,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton import requester_only_variant
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant

@@ -8,6 +8,7 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs
 from noises import measured
 from replays import replay_request
@@ -25,6 +26,7 @@ from dfl_unlearn import (
     unlearn,
     zoo,
 )
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import MissingDataError
 from dfl_unlearn.models.curvature import subsampled_newton
@@ -34,12 +36,7 @@ from dfl_unlearn.models.curvature.subsampled_hessian import (
     LinearPasses,
     SubsampledHessian,
 )
-from dfl_unlearn.unlearning.algorithm_release import (
-    RELEASE,
-    VERSION_0_3,
-    VERSION_0_4,
-    algorithms_of,
-)
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.unlearning.protocols.newton import earlier_subsampling
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4, 9])

@@ -25,7 +25,7 @@ from uneven_network import (
 )
 
 from dfl_unlearn import ForgetRequest, OneShotNewton, ProtocolContext, unlearn
-from dfl_unlearn.engine.training import curvature_statistics
+from dfl_unlearn.simulation.training import curvature_statistics
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.one_shot import noisy_variants, retain_loss_check
 

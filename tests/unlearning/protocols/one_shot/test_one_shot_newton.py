@@ -7,6 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from minimizer import exact_minimizer
 from torch import nn
 
 from dfl_unlearn import (
@@ -29,21 +30,18 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.engine.training import curvature_statistics, pausable_stopwatch
-from dfl_unlearn.engine.training.curvature_statistics import (
-    Statistics,
-    label_sampling_uniforms,
-)
 from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedModelError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.curvature.stored.kfac_step import kronecker_factor_sums
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
+from dfl_unlearn.simulation.training import curvature_statistics, pausable_stopwatch
+from dfl_unlearn.simulation.training.curvature_statistics import (
+    Statistics,
+    label_sampling_uniforms,
 )
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
 )

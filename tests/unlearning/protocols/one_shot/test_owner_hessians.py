@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 
 from dfl_unlearn import OneShotNewton, PeerData, load_run, simulate, unlearn
 from dfl_unlearn.engine.personal_state import flatten_personal_state
-from dfl_unlearn.engine.training import curvature_statistics
-from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.newton_step import hessian_cost_per_sample
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
+from dfl_unlearn.simulation.training import curvature_statistics
+from dfl_unlearn.simulation.training.curvature_statistics import Statistics
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 from tests.unlearning.protocols.one_shot.test_one_shot_newton import (

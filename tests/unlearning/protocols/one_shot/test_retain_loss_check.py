@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
+from minimizer import exact_minimizer
 
 from dfl_unlearn import (
     ForgetRequest,
@@ -17,11 +19,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import SolverDivergedError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
-from dfl_unlearn.unlearning.certificates.retain_objective import (
-    exact_minimizer,
-    network_objective,
-)
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.one_shot import noisy_variants, retain_loss_check
 from dfl_unlearn.unlearning.protocols.one_shot.retain_loss_check import (
     StepCheck,

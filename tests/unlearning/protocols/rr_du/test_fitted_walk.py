@@ -7,6 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 from torch import nn
 
@@ -22,9 +23,9 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule

@@ -7,6 +7,7 @@ from itertools import pairwise, permutations
 import networkx as nx
 import numpy as np
 import pytest
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 
 from dfl_unlearn import (
@@ -26,10 +27,10 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     ScheduledChurn,
 )
+from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import neighbour_sets, search_path, shortest_path
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
 
 REQUEST = ForgetRequest.samples(3, [0, 2])
 DEFAULT = RrDu()

@@ -113,7 +113,7 @@ def test_without_a_ball_the_cap_is_the_worst_case_of_public_constants(run):
 
 
 def test_the_start_is_within_the_measured_distance_of_the_minimizer(run):
-    from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+    from minimizer import exact_minimizer
 
     outcome = unlearn(run, REQUEST, RrDu(**QUICK))
     exact = exact_minimizer(run, DATA.without(REQUEST))

@@ -7,6 +7,12 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    VERSION_0_5,
+    VERSION_0_6,
+    algorithms_of,
+)
 from replays import replay_request
 from torch import nn
 
@@ -26,12 +32,6 @@ from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    VERSION_0_5,
-    VERSION_0_6,
-    algorithms_of,
-)
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.summed_steps import earlier_choice, plan
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import reach

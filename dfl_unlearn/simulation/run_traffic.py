@@ -1,0 +1,138 @@
+"""The communication cost of a run's whole life: its training and its requests."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import networkx as nx
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.wording import first_few
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
+from dfl_unlearn.engine.joins import Stage, training_stages
+from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
+from dfl_unlearn.engine.run_events import request_rounds
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.mixing import metropolis_hastings
+
+if TYPE_CHECKING:
+    from dfl_unlearn.simulation.trained_run import CarriedOut, TrainedRun
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RequestSummary:
+    """What a run keeps of the outcome of a request; erasure removes it.
+
+    Attributes:
+        messages: The protocol's messages, with those that prepared its statistics.
+        bytes: Their size, headers included.
+        accuracy: The last test accuracy of its recovery curve; None without one.
+    """
+
+    messages: int
+    bytes: int
+    accuracy: float | None = None
+
+    def __post_init__(self) -> None:
+        """Validate the fields, which may come from a file."""
+        validate.integer(messages=self.messages, bytes=self.bytes, at_least=0)
+        if self.accuracy is not None:
+            validate.number(accuracy=self.accuracy, at_least=0, at_most=1)
+
+    @classmethod
+    def of(
+        cls,
+        config: SimulationConfig,
+        *,
+        cost: Mapping[str, Any],
+        preparation: Mapping[str, Any] | None,
+        recovery: Mapping[str, Any] | None,
+    ) -> "RequestSummary":
+        """Summarize these fields of an outcome, given in their stored form."""
+        costs = [cost]
+        if preparation and not is_closed_form(config, 0):  # there it is the training
+            costs.append(preparation)
+        accuracies = recovery["test_accuracy"] if recovery else None
+        return cls(
+            messages=sum(each["messages"] for each in costs),
+            bytes=sum(each["payload_bytes"] for each in costs),
+            accuracy=accuracies[-1] if accuracies else None,
+        )
+
+
+def run_traffic(run: "TrainedRun") -> Traffic:
+    """Return the cumulative cost by round; see ``TrainedRun.traffic``."""
+    traffic = training_traffic(run)
+    messages, nbytes = traffic.messages.copy(), traffic.bytes.copy()
+    added, unknown = request_rounds(run.events, run.state.round), []
+    for past, rounds in zip(run.carried_out, added, strict=True):
+        if past.summary is None:
+            unknown.append(past.request_id)
+            continue
+        messages[traffic.rounds >= rounds.stop] += past.summary.messages
+        nbytes[traffic.rounds >= rounds.stop] += past.summary.bytes
+    if unknown:
+        _log.warning(
+            "traffic: the totals are too low, because the cost of the requests %s is "
+            "unknown: it was erased, or an earlier version did not store it",
+            first_few(unknown),
+        )
+    return replace(traffic, messages=messages, bytes=nbytes, unknown=tuple(unknown))
+
+
+def training_traffic(run: "TrainedRun") -> Traffic:
+    """Return the cumulative cost of training alone, which rests during a request."""
+    spans = training_spans(run)
+    counted = count_traffic(spans)
+    if not run.carried_out:
+        return counted
+    trained = [t + 1 for _, first, count in spans for t in range(first, first + count)]
+    rounds = np.arange(min(1, run.state.round), run.state.round + 1)
+    done = np.searchsorted(trained, rounds, side="right")
+    return Traffic(
+        rounds=rounds,
+        messages=np.append(0, counted.messages)[done],
+        bytes=np.append(0, counted.bytes)[done],
+    )
+
+
+def training_spans(run: "TrainedRun") -> list[tuple[EngineSetup, int, int]]:
+    """Return the setup, first round and length of training between any two events."""
+    now, spans = run.state.round, []
+    added = request_rounds(run.events, now)
+    starts = [0, *(rounds.stop for rounds in added)]
+    stops = [*(rounds.start for rounds in added), now]
+    stages = list(training_stages(run.topology, run.data, run.joins, now))
+    for served, (start, stop) in enumerate(zip(starts, stops, strict=True)):
+        for stage in stages:
+            first, last = max(start, stage.first), min(stop, stage.last)
+            if first < last:
+                then = _before_departures(stage, run.carried_out[served:])
+                spans.append((run.during(then).setup, first, last - first))
+    return spans
+
+
+def _before_departures(stage: Stage, later: "tuple[CarriedOut, ...]") -> Stage:
+    """Return a stage with the peers that left it through later requests."""
+    topology = stage.topology
+    for past in reversed(later):
+        peer = next(iter(past.rows), None)
+        if past.neighbors and peer in topology.left:
+            topology = _with_returned_peer(topology, peer, past.neighbors)
+    return replace(stage, topology=topology)
+
+
+def _with_returned_peer(
+    topology: Topology, peer: int, neighbors: tuple[int, ...]
+) -> Topology:
+    """Restore a peer's edges; the weights have no effect on the traffic."""
+    graph = nx.Graph(topology.graph)
+    graph.add_edges_from((peer, other) for other in neighbors if other < topology.n)
+    left = tuple(other for other in topology.left if other != peer)
+    return replace(topology, graph=graph, weights=metropolis_hastings(graph), left=left)

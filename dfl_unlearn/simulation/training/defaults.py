@@ -1,0 +1,373 @@
+"""Default training settings that converge without tuning.
+
+No sample is read: a data-dependent learning rate would carry information about the
+forget set into the retrained model, and test samples may be copies of training samples.
+The input scale comes from the data's public bound; without one, features are assumed to
+have about unit scale. The exception is a regression on a standardized table, which also
+uses the test samples that its scale came from.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
+from dfl_unlearn.data.norm_bounds import squared_norm_bound
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
+from dfl_unlearn.engine.failures.plan import FaultPlan, as_fault_plan
+from dfl_unlearn.engine.input_reconciliation import (
+    bind_topology_schedule,
+    float_labels_to_classes,
+)
+from dfl_unlearn.engine.rounds.optimizer_options import normalize_optimizer_name
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.interface import Trainer
+from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
+from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
+from dfl_unlearn.models.as_model import as_model
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.models.ridge import RidgeHead
+from dfl_unlearn.simulation.training.setting_keywords import (
+    LOCAL_KEYWORDS,
+    given_settings,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.schedules import schedules
+
+FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
+"""Fraction of the rounds -> learning rate factor.
+
+Consensus needs small steps; the last factor is above 0 so that training can continue.
+"""
+CONVEX_ROUNDS = 1000
+NETWORK_ROUNDS = 300
+STEPS = 2
+MOST_STEPS = 10
+"""Local steps per round: fewer rounds get more steps, up to ``MOST_STEPS``."""
+
+_BATCH = 32
+_PRIVATE_RATE = 0.5
+_ADAM_RATE = 0.005
+_ADAPTIVE_RATES = {"adadelta": 1.0, "adagrad": 0.1}
+"""The adaptive optimizers whose rates have another scale than Adam's."""
+_UNSCALED_SGD_RATE = 0.01
+"""The rate of plain SGD for the neural networks that get Adam by default."""
+
+
+def converging(
+    data: PeerData,
+    model: FlatModel | nn.Module | str,
+    *,
+    rounds: int | None = None,
+    seed: int = 0,
+    trainer: Trainer | str | None = None,
+    **settings: Any,
+) -> SimulationConfig:
+    """Return the default configuration of ``simulate``, with the given changes.
+
+    Linear models use plain SGD with a learning rate set by the bound on the inputs.
+    Neural networks use momentum if they classify inputs bounded by about 1, and Adam
+    otherwise. The learning rate decays in four stages. ``ridge-head`` is solved in
+    closed form, in one round. A linear classifier on a standardized table with a peer
+    column weights the peers by size, and so matches training on the pooled rows.
+
+    The learning rate of a linear model also depends on ``l2``. Momentum is 0.9, with
+    the rate 0.05, or for a linearized network a rate set by its Jacobian bound. Adam
+    has the rate 0.005. The last stage of the decay is 3 % of the initial rate. A round
+    has two local steps (one for ``head``) on batches of 32, or up to ten if there are
+    fewer rounds than by default.
+
+    The input bound is the data's ``feature_bound`` or ``norm_bound``; without one,
+    features are assumed to have about unit size. For a linear regression on a
+    standardized table, the rate also depends on the test samples that gave the table
+    its scale.
+
+    ``simulate``, ``benchmark`` and ``tune`` resolve their keywords here. A keyword
+    replaces one setting and keeps the others, with three exceptions:
+
+    * ``rounds`` also places the stages of the decay and the evaluations, and sets the
+      number of local steps.
+    * Another ``optimizer`` gets a rate that suits it, unless ``learning_rate`` or
+      ``local`` is given. ``sgd``, ``asgd`` and ``nesterov`` keep the length of the
+      default steps; where the default is Adam, that length is 0.01. ``adadelta`` has
+      the rate 1, ``adagrad`` 0.1, and all others 0.005.
+    * A ``trainer`` that rejects the default steps gets plain SGD with steps of that
+      length, and if necessary one step per round, as gradient tracking does. With
+      ``PushSum``, senders keep the weight of lost messages.
+
+    Args:
+        data: The peers' local datasets; their training samples are not read.
+        model: The model, as ``simulate`` takes it.
+        rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
+            neural networks.
+        seed: Seed of all randomness in the run.
+        trainer: Another trainer than the default, or its name. A private one gets one
+            plain step per round at a constant rate, and by default 100 rounds. The rate
+            of a private classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.
+        **settings: Other fields of ``SimulationConfig``, and the ``learning_rate``,
+            ``batch_size`` and ``optimizer`` of its local steps. None keeps the default,
+            except that ``batch_size=None`` is the full batch.
+
+    Returns:
+        The configuration.
+
+    Raises:
+        InvalidTypeError: If a keyword is no setting.
+        InvalidArgumentError: If a value is invalid, or the trainer rejects it.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, converging
+        >>> data = PeerData.load("digits", peers=8)
+        >>> local = converging(data, "logistic", batch_size=8).local
+        >>> local.learning_rate, local.batch_size
+        (0.5, 8)
+    """
+    validate.of_type(PeerData, data=data)
+    changes = given_settings(settings)
+    data = float_labels_to_classes(model, data)
+    model = as_model(model, data)
+    if isinstance(trainer, str):
+        trainer = trainers.build(trainer)
+    elif isinstance(trainer, type):
+        trainer = trainer()
+    if isinstance(changes.get("schedule"), str):
+        changes["schedule"] = schedules.build(changes["schedule"])
+    if isinstance(layers := changes.get("local_layers"), str | list):
+        changes["local_layers"] = (
+            (layers,) if isinstance(layers, str) else tuple(layers)
+        )
+    if hasattr(trainer, "calibrate_noise") or getattr(trainer, "private", None):
+        default = _private_defaults(data, trainer, rounds, seed)
+    else:
+        default = _model_defaults(data, model, rounds, seed)
+    changes["trainer"] = default.trainer if trainer is None else trainer
+    changes["faults"] = _faults_for(changes["trainer"], changes.get("faults"))
+    own = {name: changes.pop(name) for name in LOCAL_KEYWORDS if name in changes}
+    if "local" in changes:
+        local = changes.pop("local")
+        validate.of_type(LocalSteps, local=local)
+        own.setdefault("learning_rate", local.learning_rate)
+        return replace(default, local=_changed_steps(local, own), **changes)
+    *preferred, simplest = _simpler_steps(default.local)
+    for local in preferred:
+        with suppress(InvalidArgumentError):  # an unrelated error is raised again below
+            return replace(default, local=_changed_steps(local, own), **changes)
+    return replace(default, local=_changed_steps(simplest, own), **changes)
+
+
+def default_training(
+    topology: Topology, data: PeerData, model: FlatModel, **settings: Any
+) -> SimulationConfig:
+    """Return the settings of ``converging``, with a trainer that suits the network."""
+    config = converging(data, model, **settings)
+    network = bind_topology_schedule(config, topology).schedule or topology
+    is_chosen = settings.get("trainer") is not None or config.trainer != DSgd()
+    has_mass = config.faults and config.faults.weight_policy == "push_sum"
+    # Rows that do not sum to 1 scale the models, which push-sum divides out.
+    if network.stochastic == "column" and not is_chosen and not has_mass:
+        faults = _faults_for(PushSum(), config.faults)
+        return replace(config, trainer=PushSum(), faults=faults)
+    return config
+
+
+def has_default_steps(
+    config: SimulationConfig, data: PeerData, model: FlatModel
+) -> bool:
+    """Return whether ``converging`` gives these local steps, maybe by keywords."""
+    keywords = {name: getattr(config.local, name) for name in LOCAL_KEYWORDS}
+    if config.local == LocalSteps():  # a config that has left them unset
+        keywords = {}
+    for rounds in _possibly_planned_rounds(config):
+        with suppress(DflUnlearnError):
+            default = converging(
+                data, model, rounds=rounds, trainer=config.trainer, **keywords
+            )
+            if default.local == config.local:
+                return True
+    return False
+
+
+def _possibly_planned_rounds(config: SimulationConfig) -> list[int]:
+    """Return the rounds for which default steps may have been chosen.
+
+    A run that has trained further keeps the decay of its first, shorter plan.
+    """
+    if not config.local.lr_steps:
+        return [config.rounds]
+    # The last stage starts in round ceil(share * planned), so at most two plans fit.
+    start, _ = config.local.lr_steps[-1]
+    share, _ = FALL[-1]
+    longest = round(start / share)
+    return [config.rounds, *range(max(1, longest - 2), min(longest + 1, config.rounds))]
+
+
+def _private_defaults(
+    data: PeerData, trainer: Any, rounds: int | None, seed: int
+) -> SimulationConfig:
+    """Return the settings of DP-SGD: one plain step per round, at a constant rate."""
+    plain = SimulationConfig(trainer=trainer, seed=seed)
+    assert plain.private is not None
+    # Clipping bounds a step by the rate times clip_norm, whatever the inputs.
+    rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
+    local = LocalSteps(learning_rate=rate / max(1.0, plain.private.clip_norm))
+    return replace(
+        plain, local=local, rounds=plain.rounds if rounds is None else rounds
+    )
+
+
+def _model_defaults(
+    data: PeerData, model: FlatModel, rounds: int | None, seed: int
+) -> SimulationConfig:
+    """Return the settings for a model and the default trainer."""
+    if isinstance(model, RidgeHead):  # local steps are used only after a request
+        local = LocalSteps(
+            steps=STEPS, learning_rate=_default_optimizer(data, model, 1)[1]
+        )
+        asked = 1 if rounds is None else rounds
+        config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
+        return closed_form_if_ridge_head(config, model)
+    linear = model.convex and model.jacobian_bound is None
+    usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
+    rounds = usual if rounds is None else rounds
+    validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
+    least = 1 if _is_head(model) else STEPS
+    steps = min(max(least, least * usual // rounds), MOST_STEPS)
+    optimizer, rate, momentum = _default_optimizer(data, model, steps * rounds)
+    if linear and not data.num_classes:  # a squared loss diverges on outlying samples
+        excess = rate * largest_second_moment(data, _BATCH)
+        if excess > 1:
+            factor = 2 ** math.ceil(math.log2(excess))
+            rate, steps = rate / factor, min(steps * factor, MOST_STEPS)
+    fall = {math.ceil(share * rounds): factor for share, factor in FALL}
+    local = LocalSteps(
+        steps=steps,
+        batch_size=_BATCH,
+        optimizer=optimizer,
+        learning_rate=rate,
+        momentum=momentum,
+        lr_steps=tuple(fall.items()),
+    )
+    scaled = data.preprocessing is not None and data.preprocessing.statistics
+    pooled = linear and data.num_classes and scaled and data.peer_names is not None
+    return SimulationConfig(
+        rounds=rounds,
+        peer_weighting="size" if pooled else "uniform",
+        seed=seed,
+        local=local,
+        dtype="float64" if _is_head(model) else "float32",
+        evaluate_every=max(1, rounds // 20),
+    )
+
+
+def _simpler_steps(local: LocalSteps) -> Iterator[LocalSteps]:
+    """Yield the default steps, and then those for trainers that accept less."""
+    yield local
+    rate = _plain_sgd_rate(local)
+    plain = replace(local, optimizer="sgd", momentum=0.0, learning_rate=rate)
+    yield plain
+    yield replace(plain, steps=1)
+
+
+def _plain_sgd_rate(local: LocalSteps) -> float:
+    """Return the rate at which SGD without momentum takes steps of the same length."""
+    if local.optimizer != "sgd":
+        return _UNSCALED_SGD_RATE
+    if not local.momentum:
+        return local.learning_rate
+    # Momentum m sums a steady gradient to 1 / (1 - m) times its length.
+    return float(f"{local.learning_rate / (1 - local.momentum):.12g}")
+
+
+def _changed_steps(local: LocalSteps, changes: Mapping[str, Any]) -> LocalSteps:
+    """Apply the keywords of the local steps; another optimizer gets its own rate."""
+    optimizer = normalize_optimizer_name(changes.get("optimizer", local.optimizer))
+    if optimizer == local.optimizer:
+        return replace(local, **changes)
+    if optimizer in ("sgd", "asgd"):
+        rate = _plain_sgd_rate(local)
+    elif optimizer == "nesterov":  # its momentum is 0.9
+        rate = _plain_sgd_rate(local) / 10
+    else:
+        rate = _ADAPTIVE_RATES.get(str(optimizer), _ADAM_RATE)
+    suited = {"learning_rate": rate, "momentum": 0.0, "optimizer_options": {}}
+    return replace(local, **{**suited, **changes})
+
+
+def _faults_for(trainer: object, faults: object) -> FaultPlan:
+    """Return a plan of faults; with push-sum, lost messages must not lose mass."""
+    plan = as_fault_plan(faults)
+    is_unset = plan.weight_policy == FaultPlan().weight_policy
+    is_supported = plan.delay is None and not plan.crashes
+    if (
+        isinstance(trainer, PushSum)
+        and plan.loses_messages
+        and is_unset
+        and is_supported
+    ):
+        return replace(plan, weight_policy="push_sum")
+    return plan
+
+
+def input_warnings(
+    data: PeerData, model: FlatModel, config: SimulationConfig
+) -> list[str]:
+    """Return why a run's inputs may lower its scores; ``simulate`` logs these."""
+    if not isinstance(model, ModelOnGraph):
+        return []
+    warnings = []
+    # The defaults must not depend on the features, so they cannot adapt to small ones.
+    optimizer, rate, _ = _default_optimizer(data, model, config.rounds)
+    if (config.local.optimizer, config.local.learning_rate) == (optimizer, rate):
+        warnings += model.feature_warnings()
+    if data.n == 1 and model.cut_ratio:
+        warnings.append(
+            "the single peer's graph lacks the edges that ran between the peers of "
+            "its partition; for all edges, use peers_of(partition_graph(graph, 1))"
+        )
+    return warnings
+
+
+def _is_head(model: FlatModel) -> bool:
+    return (model.recipe or {}).get("use") == "head"
+
+
+def _default_optimizer(
+    data: PeerData, model: FlatModel, count: int
+) -> tuple[str, float, float]:
+    """Return optimizer, initial learning rate and momentum for ``count`` steps."""
+    classifies = model.loss_name in ("cross-entropy", "binary-logistic") or (
+        model.convex and model.label_loss == "binary-logistic"
+    )
+    if model.jacobian_bound is not None:  # a linearized neural network
+        curvature = model.jacobian_bound**2 * (1 / 64 if classifies else 10)
+        return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
+    width = math.prod(data.store.inputs.shape[1:])
+    square = squared_norm_bound(data.store.inputs, data.feature_bound, data.norm_bound)
+    square = width if square is None else square
+    if not model.convex:
+        tokens = data.store.inputs.dtype == torch.int64
+        small = square <= 2 * width and not tokens
+        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", _ADAM_RATE, 0.0)
+    bias = len(model.segments) > 1
+    if not classifies:
+        curvature = 2 * (square + bias)
+    elif _is_head(model) and data.norm_bound == 1:
+        curvature = 1 / 32
+    else:
+        # Logistic losses have far less curvature than their worst case and never
+        # diverge. The largest second moment of digits and of MNIST is 1.4 sqrt(width).
+        curvature = 0.2 * (1.4 * square / math.sqrt(width) + bias)
+    # The second term shrinks the initial error by e^-10; larger steps only hurt
+    # consensus.
+    rate = 1 / max(curvature + 4 * model.l2, count * model.l2 / 20)
+    return "sgd", 2.0 ** round(math.log2(rate)), 0.0
