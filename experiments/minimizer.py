@@ -16,6 +16,9 @@ def exact_minimizer(
     Newton's method starts from the run's model and stops at ``gradient_norm``. The
     norm reached, ``residuals[-1]``, may be larger if float64 precision is insufficient.
 
+    Returns:
+        The iterates of Newton's method and their gradient norms.
+
     Raises:
         UnsupportedRequestError: If the objective is not strongly convex.
     """
