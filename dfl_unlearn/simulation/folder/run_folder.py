@@ -27,6 +27,7 @@ from dfl_unlearn._core.files.atomic_write import (
     writing,
 )
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.deferred_flush import (
     flush_after_killed_process,
     may_have_lost_writes,
@@ -53,6 +54,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     UnsafeFormatError,
 )
+from dfl_unlearn.migrations import upgraded
 from dfl_unlearn.simulation.folder.event_log import LOG, attach_log_file
 
 _RESULTS = "results.jsonl"
@@ -278,7 +280,7 @@ class RunFolder:
         return self.write_text(rel, text, private=private)
 
     def read_json(self, rel: str) -> Any:
-        """Return the value of a JSON file.
+        """Return the value of a JSON file, upgraded to the present format.
 
         Raises:
             StoreCorruptError: If it is not JSON, has a repeated key or a number that
@@ -286,13 +288,15 @@ class RunFolder:
         """
         text = self.read_text(rel)
         try:
-            return from_json(text)
+            stored = from_json(text)
         except ValueError as error:
             raise StoreCorruptError(
                 f"{self.path(rel)}: must be JSON, got "
                 f"{validate.strip_control_chars(str(error))}; the file is damaged, "
                 "repeat the run"
             ) from error
+        with reraise_as_corruption(str(self.path(rel))):
+            return upgraded(rel, stored)
 
     def write_tensors(
         self, rel: str, tensors: Mapping[str, Tensor | NDArray[Any]]

@@ -1,0 +1,27 @@
+"""The only package that knows what earlier releases stored.
+
+``upgraded`` converts stored JSON to the present format, in memory, so that opening a
+folder changes no file. Each kind of file has one module here, which imports only from
+``_core``. The steps that need data, a model or a run are in ``opened``.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from dfl_unlearn.migrations.manifests import upgraded_manifest
+
+_STEPS: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "manifest.json": upgraded_manifest,
+}
+"""The step for each file; ``*`` stands for any folder, such as an attempt's."""
+
+
+def upgraded(rel: str, stored: Any) -> Any:
+    """Return the content of a JSON file as the present release would have written it.
+
+    ``rel`` is the file's path inside its run or study. Content of the present format,
+    of an unknown format or of another file is returned as it is.
+    """
+    step = _STEPS.get(re.sub("/.*/", "/*/", rel))
+    return step(stored) if step and isinstance(stored, dict) else stored
