@@ -6,8 +6,9 @@ from dataclasses import replace
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.forget import ForgetRequest, local_indices, with_peer_order
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.resolve_request import local_indices, with_peer_order
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 
 

@@ -1,69 +1,25 @@
 """The communication cost of a run's whole life: its training and its requests."""
 
 import logging
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import networkx as nx
 import numpy as np
 
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.engine.backend_inputs import EngineSetup
-from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
 from dfl_unlearn.engine.joins import Stage, training_stages
-from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 from dfl_unlearn.engine.run_events import request_rounds
+from dfl_unlearn.simulation.carried_out import CarriedOut
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import metropolis_hastings
 
 if TYPE_CHECKING:
-    from dfl_unlearn.simulation.trained_run import CarriedOut, TrainedRun
+    from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, kw_only=True)
-class RequestSummary:
-    """What a run keeps of the outcome of a request; erasure removes it.
-
-    Attributes:
-        messages: The protocol's messages, with those that prepared its statistics.
-        bytes: Their size, headers included.
-        accuracy: The last test accuracy of its recovery curve; None without one.
-    """
-
-    messages: int
-    bytes: int
-    accuracy: float | None = None
-
-    def __post_init__(self) -> None:
-        """Validate the fields, which may come from a file."""
-        validate.integer(messages=self.messages, bytes=self.bytes, at_least=0)
-        if self.accuracy is not None:
-            validate.number(accuracy=self.accuracy, at_least=0, at_most=1)
-
-    @classmethod
-    def of(
-        cls,
-        config: SimulationConfig,
-        *,
-        cost: Mapping[str, Any],
-        preparation: Mapping[str, Any] | None,
-        recovery: Mapping[str, Any] | None,
-    ) -> "RequestSummary":
-        """Summarize these fields of an outcome, given in their stored form."""
-        costs = [cost]
-        if preparation and not is_closed_form(config, 0):  # there it is the training
-            costs.append(preparation)
-        accuracies = recovery["test_accuracy"] if recovery else None
-        return cls(
-            messages=sum(each["messages"] for each in costs),
-            bytes=sum(each["payload_bytes"] for each in costs),
-            accuracy=accuracies[-1] if accuracies else None,
-        )
 
 
 def run_traffic(run: "TrainedRun") -> Traffic:

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from dfl_unlearn import compare, simulate
+from dfl_unlearn.data import resolve_request
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
@@ -256,13 +257,13 @@ def test_a_request_prints_as_the_call_that_makes_it():
 def test_compare_validates_its_request_once(monkeypatch):
     data = PeerData.load("gaussian-classes", peers=4)
     run = simulate("ring", data, "logistic", rounds=2)
-    calls, resolve = [], ForgetRequest._resolve_uncached
+    calls, resolve = [], resolve_request._resolve_uncached
 
     def counted(request, data):
         calls.append(request)
         return resolve(request, data)
 
-    monkeypatch.setattr(ForgetRequest, "_resolve_uncached", counted)
+    monkeypatch.setattr(resolve_request, "_resolve_uncached", counted)
     request = ForgetRequest.samples(1, fraction=0.1)
     result = compare(run, request, ["newton-fisher", "retrain"])
     assert len(result.outcomes) == 2

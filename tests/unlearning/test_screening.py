@@ -19,8 +19,9 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.carried_out import CarriedOut
 from dfl_unlearn.simulation.simulator import load_run, simulate
-from dfl_unlearn.simulation.trained_run import CarriedOut, state_digest
+from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

@@ -11,9 +11,9 @@ from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.simulation.carried_out import RequestSummary
 from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.run_traffic import RequestSummary
 from dfl_unlearn.simulation.trained_run import CONTINUED, TrainedRun
 
 _SUMMARIES = "request_summaries"

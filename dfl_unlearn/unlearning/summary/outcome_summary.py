@@ -12,7 +12,7 @@ from dfl_unlearn.data.request_description import (
     describe_size,
 )
 from dfl_unlearn.engine.sample_privacy import format_epsilon
-from dfl_unlearn.simulation.trained_run import (
+from dfl_unlearn.simulation.run_summary import (
     is_scored_on_training_texts,
     printed_score_name,
 )

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.rounds import evaluation_and_run_digest, global_objectiv
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.scoring import sampled_estimate
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE, curve_subset_size
-from dfl_unlearn.simulation.trained_run import describe_curve_test_samples
+from dfl_unlearn.simulation.run_summary import describe_curve_test_samples
 from dfl_unlearn.simulation.training import monitor
 from dfl_unlearn.simulation.training.convergence_warnings import convergence_warning
 from tests.engine.test_inference import blobs

@@ -19,7 +19,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.simulation.trained_run import describe_events
+from dfl_unlearn.simulation.run_summary import describe_events
 from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON
 
 

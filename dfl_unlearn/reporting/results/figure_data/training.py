@@ -24,8 +24,9 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     value_range_over_peers,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.simulation.run_summary import describe_curve_test_samples
 from dfl_unlearn.simulation.run_traffic import training_traffic
-from dfl_unlearn.simulation.trained_run import TrainedRun, describe_curve_test_samples
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True)
