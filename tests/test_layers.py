@@ -20,13 +20,7 @@ MODULES = {
     if path != ROOT / "__init__.py"
 }
 
-BASE = {
-    "_core",
-    "_moved",
-    "errors",
-    "rng",
-    "registry",
-}  # every package may import these
+BASE = {"_core", "errors", "rng", "registry"}  # every package may import these
 # Packages and their subpackages, lowest first; each imports only from earlier ones.
 # Modules directly in a package may import from, and be imported by, all its
 # subpackages.
@@ -45,9 +39,8 @@ PACKAGES = {
         "rounds",
         "events",
         "ray",
-        "training",
     ),
-    "simulation": ("folder", "training_cache"),
+    "simulation": ("training", "folder", "after_requests", "training_cache"),
     "tracing": (),
     "flower": (),
     "unlearning": (
@@ -70,23 +63,22 @@ PACKAGES = {
 # Imports that close a cycle on purpose; none of them runs at import time.
 BACK_REFERENCES = {
     # Inside a method:
-    ("engine.trained_run", "simulation.folder.run_io"),  # TrainedRun.save
-    ("engine.trained_run", "unlearning.storage.erasure"),  # TrainedRun.erase
-    ("engine.trained_run", "reporting.results.peer_privacy"),  # .privacy_by_peer
-    ("engine.trained_run", "simulation.join_or_train_further"),  # .train and .join
-    ("engine.record.plan", "unlearning.arguments"),  # RecordPlan.for_protocols
+    ("simulation.trained_run", "simulation.folder.run_io"),  # TrainedRun.save
+    ("simulation.trained_run", "simulation.after_requests.erasure"),  # .erase
+    ("simulation.trained_run", "simulation.after_requests.peer_privacy"),
+    ("simulation.trained_run", "simulation.join_or_train_further"),  # .train and .join
     ("evaluation.evaluate_outcome", "evaluation.run_scores"),  # evaluate(run)
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
-    ("engine.trained_run", "engine.training.convergence_warnings"),  # str(run)
-    ("engine.trained_run", "engine.training.learning_check"),  # str(run)
+    ("simulation.trained_run", "simulation.training.convergence_warnings"),  # str(run)
+    ("simulation.trained_run", "simulation.training.learning_check"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
     # For graph methods and graph requests only:
     ("unlearning.protocols.at_peer.protocol", "graph.at_peer"),
     ("reporting.results.run_view", "graph.verify"),
     # For annotations only:
     ("engine.trainers.interface", "engine.config"),
-    ("engine.run_traffic", "engine.trained_run"),
+    ("simulation.run_traffic", "simulation.trained_run"),
     ("data.peer_data", "data.forget"),
     ("data.graph_requests", "data.forget"),
     ("evaluation.metrics", "evaluation.evaluation_view"),
@@ -156,7 +148,7 @@ def test_every_package_and_subpackage_has_its_place():
         assert found == set(folders), package
 
 
-def test_the_package_imports_no_old_path(imports):
+def test_the_package_imports_only_modules_that_exist(imports):
     assert {edge for edge in imports if edge[1] not in MODULES} == set()
 
 
@@ -170,6 +162,12 @@ def test_imports_form_no_cycle(imports):
     assert next(nx.simple_cycles(graph), None) is None
 
 
+def test_back_references_close_only_small_circles_within_a_package(imports):
+    for circle in nx.strongly_connected_components(nx.DiGraph(list(imports))):
+        assert len(circle) <= 40
+        assert len({module.split(".")[0] for module in circle}) == 1
+
+
 @pytest.mark.parametrize(
     ("module", "line", "wrong"),
     [
@@ -178,7 +176,7 @@ def test_imports_form_no_cycle(imports):
             "from dfl_unlearn.simulation.trained_run import TrainedRun",
             True,
         ),
-        ("engine.trained_run", "from dfl_unlearn import simulate", True),
+        ("simulation.trained_run", "from dfl_unlearn import simulate", True),
         ("models.flat", "import dfl_unlearn.accounting.rdp", True),
         ("rng", "def f():\n from dfl_unlearn.data.peer_data import PeerData", True),
         (
@@ -196,7 +194,7 @@ def test_imports_form_no_cycle(imports):
             "from dfl_unlearn.engine import config",
             False,
         ),
-        ("engine.trained_run", "from dfl_unlearn._core import validate", False),
+        ("simulation.trained_run", "from dfl_unlearn._core import validate", False),
     ],
 )
 def test_an_upward_import_is_found(module, line, wrong):

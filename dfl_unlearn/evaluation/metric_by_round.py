@@ -13,6 +13,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import Cache, EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
+from dfl_unlearn.evaluation.twin.repetition import ledger_for_repetition
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.training.round_observer import observing_rounds
 from dfl_unlearn.unlearning.apply import carried_out_again
@@ -51,13 +52,15 @@ def metric_by_round(
             _NOT_REPEATABLE.format(outcome.label, "whose noise is secure")
         )
     observer = _MetricObserver(outcome, metric, rounds)
+    ledger = ledger_for_repetition(
+        run, outcome.request, outcome.protocol, outcome.attempt
+    )
     with on_run_device(run.config), observing_rounds(observer):
         repeated = carried_out_again(
             run,
             outcome.request,
             outcome.protocol,
-            run.ledger.fork(),
-            keyed=bool(outcome.attempt),
+            ledger,
             statistics=outcome.statistics,
         )
     params = outcome.state.params

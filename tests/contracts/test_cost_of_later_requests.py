@@ -1,14 +1,12 @@
 """No protocol costs more because requests came before, unless it repeats training."""
 
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from networks import blobs
 from private_runs import private_run, unit_data
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 pytestmark = pytest.mark.usefixtures("short_walks")
 
@@ -74,26 +72,10 @@ def test_rounds_of_other_protocols_do_not_count_as_training(name):
     run, last = run.as_run().train(2), request(name, 1)
     expected = dfl.unlearn(trained(name, ROUNDS + 2), last, name).cost.rounds
     assert dfl.unlearn(run, last, name).cost.rounds == expected
-    with algorithms_of(VERSION_0_6):
-        earlier = dfl.unlearn(run, last, name)
-    assert earlier.chosen["earlier_steps"] == ("growing_rounds",)
     longer = dfl.unlearn(trained(name, ROUNDS + 22), last, name)
-    assert earlier.cost.rounds == longer.cost.rounds > expected
+    assert longer.cost.rounds > expected
 
 
 def test_a_later_noisy_fine_tuning_is_certified():
     run = after_requests(trained("noisy-fine-tune"), "noisy-fine-tune")
     assert [claim.status for claim in run.certificates] == ["certified"] * REQUESTS
-
-
-def test_an_attempt_of_0_6_replays_with_its_rounds(tmp_path):
-    name = "noisy-fine-tune"
-    run = trained(name, folder=tmp_path)
-    with algorithms_of(VERSION_0_6):
-        for number in range(2):
-            outcome = dfl.unlearn(run, request(name, number), name, folder=tmp_path)
-            run = dfl.commit_outcome(outcome).train(1)
-    assert outcome.cost.rounds == 2 * ROUNDS + 1
-    (tmp_path / "state" / "final.safetensors").unlink()
-    replayed = resume_and_replay_requests(tmp_path, data=DATA)
-    assert replayed.state.params.equal(run.state.params)

@@ -9,7 +9,6 @@ from itertools import groupby
 
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from method_names import row_methods
 from networks import blobs
 from torch import nn
@@ -121,27 +120,3 @@ def test_steps_are_in_training_mode_and_follow_the_seed(name):
         uses = 2 if name == "method boundary-expand" else 1  # features, then logits
         assert len(numbers) == uses * len(set(numbers)) or name in REPEAT_TRAINING
         assert set(numbers).isdisjoint(executed(name, seed=1)[1])
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        "fast-retrain",
-        "fast-retrain, summed",
-        "rr-du",
-        "fed-osd",
-        "fed-quit",
-        "projected-ascent",
-        "method scrub",
-    ],
-)
-def test_an_attempt_of_0_6_keeps_evaluation_mode(name):
-    with algorithms_of(VERSION_0_6):
-        earlier, passes = executed(name)
-    assert None in passes
-    summed = ("requester_root", "three_passes", "uncapped_steps")
-    others = summed if name == "fast-retrain, summed" else ()
-    assert earlier.chosen["earlier_steps"] == ("evaluation_mode", *others)
-    stated = replace(ENTRIES[name], **earlier.chosen)
-    assert executed(name, protocol=stated)[1] == passes
-    assert "earlier_steps" not in executed(name)[0].chosen

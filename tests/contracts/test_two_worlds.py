@@ -203,7 +203,7 @@ def test_fast_retraining_is_exact_with_augmentation(options, kernel):
     if kernel == "compiled" and not is_library_available("float32"):
         pytest.skip("needs a C compiler")
 
-    def retrained(factor, **more):
+    def retrained(factor, augmented=True):
         images = torch.randn(60, 1, 5, 5, generator=torch.Generator().manual_seed(0))
         images[[12, 15, 19]] *= factor
         sizes, labels = [11, 22, 17, 10], torch.arange(60) % 3
@@ -213,7 +213,9 @@ def test_fast_retraining_is_exact_with_augmentation(options, kernel):
             nn.Flatten(), nn.Linear(25, 6), *norms, nn.ReLU(), nn.Linear(6, 3)
         )
         model = dfl.FlatModel.from_module(module, "cross-entropy", start="fresh")
-        local = dfl.LocalSteps(batch_size=8, crop_padding=1, flip=True)
+        local = dfl.LocalSteps(
+            batch_size=8, crop_padding=int(augmented), flip=augmented
+        )
         config = dfl.SimulationConfig(
             rounds=3, local=local, kernel="auto" if norms else kernel
         )
@@ -221,10 +223,8 @@ def test_fast_retraining_is_exact_with_augmentation(options, kernel):
             "path", dfl.PeerData.from_tensors(peers, test=test), model, config
         )
         request = dfl.ForgetRequest.samples(1, [1, 4, 8])
-        return dfl.unlearn(
-            run, request, dfl.FastRetrain(**options, **more)
-        ).state.params
+        return dfl.unlearn(run, request, dfl.FastRetrain(**options)).state.params
 
     models = retrained(1)
     assert models.equal(retrained(-30))
-    assert not models.equal(retrained(1, earlier_steps=("no_augmentation",)))
+    assert not models.equal(retrained(1, augmented=False))

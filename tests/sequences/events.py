@@ -21,7 +21,6 @@ from dfl_unlearn import (
 from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
 from dfl_unlearn.errors import DflUnlearnError, RefusedError
 from dfl_unlearn.registry import required_field_names
-from dfl_unlearn.unlearning.chosen_options import _LAST_RELEASE
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
@@ -35,7 +34,6 @@ SHORT = {
 }
 """Values that keep any protocol short and within its cap, by the name of the field."""
 OTHER = {
-    "earlier_steps": [(name,) for name in _LAST_RELEASE],
     **dict.fromkeys(("rounds", "recovery_rounds", "gossip_rounds"), (0, 1)),
     **dict.fromkeys(("epsilon", "noise_std", "radius", "clip_norm"), (1.0,)),
     **dict.fromkeys(("seed_offset", "reach", "rewind_rounds", "max_visits"), (1,)),

@@ -6,7 +6,6 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs
 from torch import nn
 
@@ -27,7 +26,7 @@ from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient
 from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
-from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
+from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import Adam
 
 REQUEST = ForgetRequest.whole_peer(1)
@@ -125,19 +124,22 @@ def test_each_of_many_models_gets_the_gradient_of_its_own_samples(monkeypatch, m
 
 
 @pytest.mark.parametrize("protocol", [RrDu(hops=70), FastRetrain(hops=70)])
-def test_a_walk_by_kernels_differs_from_the_earlier_one_by_rounding(protocol):
+def test_a_walk_by_kernels_differs_from_autograd_by_rounding(protocol, monkeypatch):
     run = simulate("ring", blobs([40] * 3), "mlp", CONFIG)
     with spy(StackedKernel, "_forward") as calls:
-        with earlier_arithmetic():
-            earlier = unlearn(run, REQUEST, protocol)
-        assert not calls.called
         outcome = unlearn(run, REQUEST, protocol)
     assert {call.args[1].dtype for call in calls.call_args_list} == {np.dtype("f4")}
-    torch.testing.assert_close(outcome.state.params, earlier.state.params)
-    assert outcome.ledger.entries == earlier.ledger.entries
-    with algorithms_of(VERSION_0_4):  # it charges float64 for every token
-        charged = unlearn(run, REQUEST, protocol).cost.payload_bytes
-    assert outcome.cost.payload_bytes < charged == earlier.cost.payload_bytes
+    monkeypatch.setattr(ProtocolContext, "gradients", exact_gradients)
+    with spy(StackedKernel, "_forward") as calls:
+        by_autograd = unlearn(run, REQUEST, protocol)
+    assert not calls.called
+    torch.testing.assert_close(outcome.state.params, by_autograd.state.params)
+    assert outcome.ledger.entries == by_autograd.ledger.entries
+    assert outcome.cost.payload_bytes < by_autograd.cost.payload_bytes
+
+
+def exact_gradients(peers, **_):
+    return BatchGradients(peers.run, exact=True)
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs, needs_a_compiler
 from torch import nn
 
 from dfl_unlearn import (
-    FedOsd,
     FlatModel,
     ForgetRequest,
     LocalSteps,
@@ -55,8 +53,6 @@ def test_the_gradient_is_that_of_autograd():
     expected = BatchGradients(run, exact=True).mean(params, rows)
     torch.testing.assert_close(gradients.mean(params, rows), expected)
     assert params.equal(run.state.params[2])
-    with algorithms_of(VERSION_0_4):
-        assert not BatchGradients(run, exact=False).compiled
 
 
 @pytest.mark.parametrize("asked", [PEER, ForgetRequest.samples(2, [1, 5])])
@@ -77,14 +73,6 @@ def test_a_token_is_charged_for_its_precision():
         for dtype in ("float32", "float64")
     )
     assert double - single == 3 * 4 * trained().model.size
-
-
-def test_dot_products_give_the_projection_of_fed_osd():
-    run, protocol = trained(), FedOsd(rounds=2, recovery_rounds=3)
-    with algorithms_of(VERSION_0_4):
-        expected = unlearn(run, PEER, protocol).state.params
-    protocol = FedOsd(rounds=2, recovery_rounds=3, earlier_steps=("evaluation_mode",))
-    torch.testing.assert_close(unlearn(run, PEER, protocol).state.params, expected)
 
 
 @pytest.mark.skipif(

@@ -6,7 +6,6 @@ from typing import ClassVar
 
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn import AtPeer, ForgetRequest, PeerData, methods, simulate, unlearn
@@ -87,14 +86,11 @@ def test_the_note_names_the_call_with_the_networks_settings(poisoned):
     )
 
 
-def test_a_stated_default_is_kept_except_in_a_sweep_of_0_4():
+def test_a_stated_default_is_kept():
     for name in methods:
         for key in getattr(methods.get(name), "network_settings", ()):
             stated = methods.build(name, **{key: getattr(methods.build(name), key)})
             assert AtPeer.for_network(stated).method == stated
-    with algorithms_of(VERSION_0_4):
-        stated = methods.build("manif-smc", t=0.5)
-        assert AtPeer.for_network(stated) == AtPeer.for_network("manif-smc")
 
 
 def test_a_users_method_keeps_its_stated_option_and_its_digest():
@@ -177,9 +173,6 @@ def test_one_shot_continues_for_a_whole_peer_in_which_it_finds_nothing():
     assert "solver" in str(unlearn(run, request, "one-shot-newton"))
     assert "solver" not in str(single)
     assert "solver" not in str(unlearn(run, CLEAN, "one-shot-newton"))
-    with algorithms_of(VERSION_0_4):
-        stored = unlearn(run, request, "one-shot-newton")
-    assert stored.cost.sample_gradients == single.cost.sample_gradients
 
 
 def test_an_ordinary_patient_with_many_similar_visits_raises_no_alarm():

@@ -269,3 +269,19 @@ def test_the_summary_names_what_the_noise_does_not_cover():
     )
     assert imported.privacy is None
     assert "imported" in str(imported.train(1).privacy)
+
+
+@pytest.mark.parametrize("protocol", ["retrain", "noisy-fine-tune"])
+def test_a_restart_that_repeated_the_noise_of_training_ends_the_group_guarantee(
+    protocol, monkeypatch
+):
+    def after_restart():
+        return unlearn(trained(), REQUESTS[0], protocol).as_run()
+
+    assert unlearn(after_restart(), REQUESTS[1], "dp-gossip").certificate
+    # Stored runs exist whose attempts had no key, and so no noise of their own.
+    with monkeypatch.context() as patch:
+        patch.setattr("dfl_unlearn.unlearning.apply.identify_attempt", lambda *_: None)
+        repeated = after_restart()
+    with pytest.raises(SensitivityUnprovenError):
+        unlearn(repeated, REQUESTS[1], "dp-gossip")

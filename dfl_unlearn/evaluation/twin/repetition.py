@@ -7,6 +7,8 @@ They therefore stay in memory, and write to no ledger but a copy that is discard
 import warnings
 from dataclasses import replace
 
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import ListedCheckpoints, RecordPlan
 from dfl_unlearn.evaluation.twin.replacements import Replacements
@@ -15,7 +17,7 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
-from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.requests.repeatable_request import RepeatableRequest
 
 _NO_RECORD = RecordPlan(parts=frozenset())
@@ -65,11 +67,20 @@ def repeat_protocol(outcome: Outcome, run: TrainedRun) -> Outcome:
     )
 
 
-def repeat_request(run: TrainedRun, applied: RepeatableRequest, key: str) -> Outcome:
-    """Execute a request with its earlier choices, and the noise of an attempt's key."""
-    request, protocol, ledger = applied.request, applied.protocol, run.ledger.fork()
+def ledger_for_repetition(
+    run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, key: str
+) -> PrivacyLedger:
+    """Return a copy of the run's ledger that draws the noise of an attempt's key."""
+    ledger = run.ledger.fork()
     if key:
         ledger.attempt = replace(identify_attempt(run, request, protocol), key=key)
+    return ledger
+
+
+def repeat_request(run: TrainedRun, applied: RepeatableRequest, key: str) -> Outcome:
+    """Execute a request with its earlier choices, and the noise of an attempt's key."""
+    request, protocol = applied.request, applied.protocol
+    ledger = ledger_for_repetition(run, request, protocol, key)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about an unused certificate
         outcome = carried_out_again(
@@ -77,7 +88,6 @@ def repeat_request(run: TrainedRun, applied: RepeatableRequest, key: str) -> Out
             request,
             protocol,
             ledger,
-            keyed=False,
             statistics=applied.statistics,
             chosen=applied.chosen,
         )

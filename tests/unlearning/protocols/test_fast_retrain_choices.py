@@ -2,22 +2,19 @@
 
 import json
 import re
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest import mock
 
 import networkx as nx
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_6,
-    VERSION_0_7,
-    algorithms_of,
-)
 from minimizer import exact_minimizer
 from networks import blobs
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.unlearning.chosen_options import completed_options
+from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.summed_steps.centre import centre_of
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import StepPlan
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
@@ -77,11 +74,16 @@ def test_the_centre_is_that_of_the_peers_that_are_present():
     assert centre_of(dfl.load_topology("ring", n=8), absent=[0]) == 4
 
 
+def summed_at_the_requester(run):
+    with mock.patch.object(fast_retrain, "_summing_at_centre", nullcontext):
+        return dfl.unlearn(run, SAMPLES, "fast-retrain")
+
+
 @pytest.mark.parametrize("model", ["logistic", "mlp"])
 def test_the_root_changes_the_time_of_the_sums_and_not_the_model(model):
     run = trained(CLASSES, model)
     new = dfl.unlearn(run, SAMPLES, "fast-retrain")
-    old = dfl.unlearn(run, SAMPLES, dfl.FastRetrain(earlier_steps=("requester_root",)))
+    old = summed_at_the_requester(run)
     assert new.state.params.equal(old.state.params)
     assert new.cost.simulated_seconds < 0.6 * old.cost.simulated_seconds
     first = next(iter(new.messages))
@@ -94,7 +96,7 @@ def test_a_centre_that_leaves_is_replaced(model, round):
     run = trained(CLASSES, model, "ring", leaving(0, round))
     assert centre_of(run.topology) == 0
     outcome = dfl.unlearn(run, SAMPLES, "fast-retrain")
-    old = dfl.unlearn(run, SAMPLES, dfl.FastRetrain(earlier_steps=("requester_root",)))
+    old = summed_at_the_requester(run)
     assert outcome.certificate.status == old.certificate.status
     assert outcome.state.params[1:].equal(old.state.params[1:])
     assert any(x.value == "4 of 5" for x in outcome.certificate.assumptions)
@@ -110,24 +112,13 @@ def test_the_default_tolerance_suits_targets_of_any_scale(scale):
     assert (outcome.state.params[0] - minimizer).norm() < 0.02 * minimizer.norm()
 
 
-def test_a_stated_or_an_earlier_tolerance_is_kept():
+def test_a_stated_tolerance_is_kept():
     run = trained(CLASSES, "logistic")
     for stated in (0.01, 0.001):
         assert "tolerance" not in dfl.FastRetrain(tolerance=stated).chosen_options(run)
-    with algorithms_of(VERSION_0_7):
-        earlier = dfl.unlearn(run, SAMPLES, "fast-retrain")
-    assert earlier.chosen["tolerance"] == 0.001
-    assert earlier.chosen["earlier_steps"] == ("requester_root", "tight_tolerance")
+    tight = dfl.unlearn(run, SAMPLES, dfl.FastRetrain(tolerance=0.001))
     present = dfl.unlearn(run, SAMPLES, "fast-retrain")
-    assert present.cost.gradient_evaluations < earlier.cost.gradient_evaluations
-
-
-def test_an_attempt_with_stored_steps_also_gets_those_named_later():
-    run = trained(CLASSES, "mlp")
-    stored = {"solver": "summed", "earlier_steps": ("uncapped_steps",)}
-    with algorithms_of(VERSION_0_6):
-        options = completed_options(dfl.FastRetrain(), stored, run, SAMPLES)
-    assert {"requester_root", "uncapped_steps"} <= {*options["earlier_steps"]}
+    assert present.cost.gradient_evaluations < tight.cost.gradient_evaluations
 
 
 def test_only_a_regression_with_too_few_steps_falls_back(monkeypatch):
@@ -138,8 +129,6 @@ def test_only_a_regression_with_too_few_steps_falls_back(monkeypatch):
     assert solver(short) == "gossip"
     assert solver(short, solver="summed") == "summed"
     assert solver(trained(CLASSES, "mlp")) == "summed"
-    with algorithms_of(VERSION_0_7):
-        assert solver(short) == "summed"
     for steps, expected in ((44, "gossip"), (45, "summed")):
         planned = StepPlan(steps=steps, batch_size=128)
         monkeypatch.setattr(StepPlan, "of", lambda *_, plan=planned: plan)
@@ -180,20 +169,16 @@ def test_the_fallback_is_retrain_and_says_why(request_, faults):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [VERSION_0_7, VERSION_0_7 + 1])
-def test_a_stored_choice_is_replayed(release, tmp_path):
+def test_a_stored_choice_is_replayed(tmp_path):
     data = regression()
     run = trained(data, "mlp", folder=tmp_path)
-    with algorithms_of(release):
-        outcome = dfl.unlearn(run, SAMPLES, "fast-retrain", folder=tmp_path)
+    outcome = dfl.unlearn(run, SAMPLES, "fast-retrain", folder=tmp_path)
     (loaded,) = load_outcomes(run)
     assert (loaded.chosen, loaded.reads) == (outcome.chosen, outcome.reads)
     dfl.commit_outcome(outcome)
     (file,) = tmp_path.glob("outcomes/*/attempt.json")
     attempt = json.loads(file.read_text())
-    solver = "summed" if release == VERSION_0_7 else "gossip"
-    assert attempt["chosen"]["solver"] == solver
-    file.write_text(json.dumps(attempt | {"chosen": {"solver": solver}}))
+    assert attempt["chosen"]["solver"] == "gossip"
     (tmp_path / "state/final.safetensors").unlink()
     replayed = resume_and_replay_requests(tmp_path, data=data)
     assert replayed.state.params.equal(outcome.state.params)

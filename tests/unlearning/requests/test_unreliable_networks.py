@@ -7,11 +7,6 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_5,
-    VERSION_0_6,
-    algorithms_of,
-)
 from matplotlib.text import Text
 from sequences.settings import FOUR_FAULTS
 
@@ -21,7 +16,6 @@ from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.errors import RefusedError, UnknownPeerError, UnsupportedRequestError
 from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import protocols, unlearners
-from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 NAMES = ["eve", "dan", "cat", "bob", "ann"]
 GRAPH = nx.relabel_nodes(nx.house_graph(), dict(enumerate(NAMES)))
@@ -188,24 +182,6 @@ def test_retraining_with_new_random_numbers_meets_the_logged_faults(name, monkey
     assert outcome.cost.sample_gradients == sum(sizes)
 
 
-@pytest.mark.parametrize("name", NEW_DRAWS)
-def test_retraining_of_0_6_is_replayed_under_its_other_faults(name, tmp_path):
-    options, protocol = NEW_DRAWS[name]
-    run = under_churn(options, tmp_path)
-    present = unlearn(run, PEER, protocol)
-    with algorithms_of(VERSION_0_6):
-        earlier = unlearn(run, PEER, protocol, folder=tmp_path)
-    assert (present.chosen, earlier.chosen) == (
-        {},
-        {"earlier_steps": ("other_faults",)},
-    )
-    assert earlier.cost.sample_gradients != present.cost.sample_gradients
-    dfl.commit_outcome(earlier)
-    (tmp_path / "state/final.safetensors").unlink()
-    replayed = resume_and_replay_requests(tmp_path)
-    assert replayed.state.params.equal(earlier.state.params)
-
-
 def test_a_crash_is_no_transient_fault():
     run = trained((ScheduledChurn(events=((14, 3, "crash"),)),))
     with pytest.raises(UnsupportedRequestError, match="leaves or crashes"):
@@ -331,16 +307,12 @@ def test_padding_has_only_headers():
 
 
 @pytest.mark.parametrize("name", ["newton-fisher", "retrain"])
-def test_broadcasts_follow_the_arcs_except_in_attempts_of_0_5(name):
+def test_broadcasts_follow_the_arcs(name):
     faults = FaultPlan(models=(MessageLoss(p=0.1),), weight_policy="push_sum")
     config = dfl.SimulationConfig(rounds=5, trainer=dfl.PushSum(), faults=faults)
     graph = nx.cycle_graph(5, create_using=nx.DiGraph)
     run = dfl.simulate(graph, dataset(), "logistic", config)
     assert_respects_the_network(unlearn(run, SOME, name))
-    with algorithms_of(VERSION_0_5):
-        earlier = unlearn(run, SOME, name)
-    assert "against_arcs" in earlier.chosen["earlier_steps"]
-    assert not all(graph.has_edge(m.source, m.target) for m in earlier.messages)
 
 
 @pytest.mark.long

@@ -259,35 +259,6 @@ def test_a_refusal_after_an_attempt_was_begun_makes_it_another_one(copies, monke
     assert outcome.ledger.entries[0].stream != entry.stream  # nor is its noise
 
 
-def test_in_a_folder_of_version_0_1_0_attempts_share_their_noise_as_they_did(copies):
-    folder = copies()
-    place = folder / "manifest.json"
-    manifest = json.loads(place.read_text())
-    assert manifest.pop("keyed")
-    place.write_text(json.dumps(manifest))
-    run = load_run(folder, data=DATA)
-    noise = run.rng.normal(
-        (run.model.size,), "unlearn-noise", who="peer:1", request="r0"
-    )
-    one, two = (
-        asked(folder, NewtonFisher(epsilon=epsilon, recovery_rounds=0))
-        for epsilon in (0.01, 0.02)
-    )
-    assert {e.key for o in (one, two) for e in o.ledger.entries} == {""}
-    assert one.attempt == two.attempt == ""
-    apart = (one.state.params[0] - two.state.params[0]).double()
-    more = one.certificate.noise_std - two.certificate.noise_std
-    torch.testing.assert_close(apart, more * noise, rtol=1e-4, atol=1e-4)
-    assert one.certificate.status == "certified"
-    assert two.certificate.status == "certified_conditional"
-    assert "shared with r0.newton-fisher, as in all" in str(two.certificate)
-    again = asked(folder, one.protocol)  # the same release, which tells nothing more
-    assert torch.equal(again.state.params, one.state.params)
-    # What is tried in memory was never kept there: it has noise of its own.
-    fresh = unlearn(run, REQUEST, "newton-fisher")
-    assert all(entry.key for entry in fresh.ledger.entries)
-
-
 def test_an_attempt_that_would_be_charged_otherwise_is_refused(copies, monkeypatch):
     folder = copies()
     with power_cut(monkeypatch):

@@ -3,21 +3,16 @@
 import math
 from dataclasses import replace
 
-import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
-from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.at_peer import mean_delta_variant
 from dfl_unlearn.unlearning.protocols.at_peer.lent_means import group_means
 from dfl_unlearn.unlearning.single_model.interface import Budget
-from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 CLASS_SIZES = [(20, 18), (33, 15), (5, 9), (16, 70)]  # 2, 2, 0 and 5 groups
 MEAN_BYTES = 3 * 4 + 8
@@ -143,44 +138,3 @@ def test_peers_with_too_few_samples_of_a_class_lend_nothing():
 def test_without_lending_the_refusal_points_to_the_name(run):
     with pytest.raises(UnsupportedRequestError, match="pass 'manif-smc' itself"):
         dfl.unlearn(run, PEER, replace(SHORT, lend_means=False))
-
-
-def test_a_stored_attempt_keeps_the_settings_of_its_release(tmp_path):
-    stored = trained(folder=tmp_path)
-    with algorithms_of(VERSION_0_6):
-        earlier = dfl.AtPeer.for_network("manif-smc", epochs=1)
-        dfl.unlearn(stored, dfl.ForgetRequest.samples(0, [1]), earlier, folder=tmp_path)
-    assert "lend_means" not in form_of(earlier)
-    (loaded,) = load_outcomes(stored)
-    for protocol, normalize, steps in (
-        (loaded.protocol, True, 40),
-        (dfl.AtPeer.for_network("manif-smc"), False, 120),
-    ):
-        assert protocol.method.normalize == normalize
-        assert protocol.budget.max_steps == steps
-        assert protocol.lend_means != normalize
-
-
-@pytest.mark.long
-def test_a_finished_sweep_of_0_6_keeps_its_cases(tmp_path):
-    def program():
-        given = [
-            [{"use": "manif-smc"}],
-            ManifSmc(epochs=1),
-            dfl.AtPeer.for_network("manif-smc", neighbours=2),
-        ]
-        base = {
-            "topology": {"use": "path", "n": 3},
-            "data": "gaussian-classes",
-            "model": "mlp",
-            "training": {"rounds": 2},
-            "forget": dfl.ForgetRequest.samples(1, np.arange(2)),
-            "evaluation": {"metrics": ["test-accuracy"], "reference": False},
-        }
-        dfl.run_sweep(dfl.Sweep(base=base, axes={"unlearning": given}), tmp_path)
-        return {x: x.stat().st_mtime_ns for x in tmp_path.glob("*/*/case.json")}
-
-    with algorithms_of(VERSION_0_6):
-        before = program()
-    assert len(before) == 3
-    assert program() == before

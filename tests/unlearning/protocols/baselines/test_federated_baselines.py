@@ -1,11 +1,9 @@
 """FedEraser, FedRecovery and projected ascent, against loops over the clients."""
 
-import math
 from dataclasses import replace
 
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 
 from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
@@ -13,8 +11,6 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import ReplayDivergedError, UnsupportedRequestError
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
-from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.baselines.fed_eraser import FedEraser
 from dfl_unlearn.unlearning.protocols.baselines.fed_recovery import FedRecovery
 from dfl_unlearn.unlearning.protocols.baselines.projected_ascent import ProjectedAscent
@@ -163,16 +159,3 @@ def test_the_ascent_is_clipped_sgd_with_momentum_up_to_a_distance(distance, stop
     assert (len(norms) < 200) == stops
     assert len(outcome.trace["forget_loss"]) == len(norms)
     torch.testing.assert_close(outcome.state.params[0], theta, atol=1e-5, rtol=0)
-
-
-def test_the_ascent_of_0_3_stops_at_the_loss_of_guessing_in_a_smaller_ball():
-    run = trained(rounds=1, local=replace(FEDAVG.local, steps=2))
-    with algorithms_of(VERSION_0_3):
-        outcome = unlearn(run, GOES, ProjectedAscent(recovery_rounds=0))
-    radius = unlearn(run, GOES, "projected-ascent").info["radius"]
-    assert radius == pytest.approx(math.sqrt(3) * outcome.info["radius"], rel=0.05)
-    assert "distance" not in form_of(outcome.protocol)
-    losses = outcome.trace["forget_loss"].tolist()
-    end = run.model.sample_losses(outcome.state.params[0], run.data.local(2)).mean()
-    assert losses == sorted(losses)
-    assert losses[0] < losses[-1] <= math.log(run.data.num_classes) < end

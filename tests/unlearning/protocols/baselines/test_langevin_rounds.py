@@ -97,13 +97,6 @@ def test_a_folder_keeps_the_rounds_and_their_claim(tmp_path):
     assert torch.equal(read.state.params, outcome.state.params)
 
 
-@pytest.mark.parametrize("protocol", [DpGossipBaseline(rounds=1), "noisy-fine-tune"])
-def test_private_rounds_that_would_share_their_noise_are_refused(protocol):
-    run = replace(trained("private, full batches"), keyed=False)
-    with pytest.raises(SensitivityUnprovenError, match=r"version 0\.1\.0"):
-        unlearn(run, REQUEST, protocol)
-
-
 @pytest.mark.long
 def test_a_kept_record_does_not_hide_an_earlier_request_without_noise(tmp_path):
     run = trained("private, full batches").save(tmp_path)

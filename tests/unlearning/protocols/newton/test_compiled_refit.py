@@ -1,11 +1,8 @@
 """The refit of a network uses the compiled kernel exactly where training did."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_7, algorithms_of
 from networks import needs_a_compiler
 from torch import nn
 
@@ -50,21 +47,17 @@ def test_losses_and_gradients_are_those_of_autograd(kind):
 
 
 @pytest.mark.long
-def test_autograd_remains_for_other_kernels_and_earlier_attempts(monkeypatch):
+def test_autograd_remains_for_other_kernels(monkeypatch):
     calls, gradient = [], CompiledPasses.loss_and_gradient
     monkeypatch.setattr(
         CompiledPasses, "loss_and_gradient", lambda *x: calls.append(1) or gradient(*x)
     )
     run, protocol = trained("l2"), dfl.NewtonFisher(recovery_rounds=0)
-    dfl.unlearn(trained("l2", "loop"), REQUEST, protocol)
-    with algorithms_of(VERSION_0_7):
-        earlier = dfl.unlearn(run, REQUEST, protocol)
-    stated = dfl.unlearn(run, REQUEST, replace(protocol, **earlier.chosen))
-    assert earlier.chosen == {"earlier_steps": ("autograd_refit",)}
+    by_autograd = dfl.unlearn(trained("l2", "loop"), REQUEST, protocol)
     assert not calls
     present = dfl.unlearn(run, REQUEST, protocol)
     assert calls
-    assert present.cost.gradient_evaluations == stated.cost.gradient_evaluations
+    assert present.cost.gradient_evaluations == by_autograd.cost.gradient_evaluations
 
 
 @pytest.mark.parametrize("count", [2, 90], ids=["all", "a draw"])

@@ -119,12 +119,6 @@ def test_a_start_within_the_cap_is_corrected_all_the_same(small):
     assert norms[-1] <= 0.1 * norms[0]
 
 
-def test_runs_of_the_first_release_keep_their_steps(small):
-    old = unlearn(replace(small, keyed=False), REQUEST, NewtonFisher())
-    plain = unlearn(small, REQUEST, NewtonFisher(solver="newton"))
-    assert list(old.trace["gradient_norm"]) == list(plain.trace["gradient_norm"])
-
-
 def test_an_unknown_solver_is_refused():
     with pytest.raises(InvalidArgumentError, match="solver"):
         NewtonFisher(solver="fast")

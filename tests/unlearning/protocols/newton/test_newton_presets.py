@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from noises import measured, noise_of
 from numpy.linalg import norm
 from uneven_network import OWNER, N, Removal, every_removal
@@ -53,15 +52,3 @@ def test_a_stationary_step_counts_the_fisher_pass_and_the_reweighted_samples(
     assert outcome.cost.sample_gradients == expected.sum()
     by_peer = sum(work for _, work in outcome.messages.works)
     np.testing.assert_allclose(by_peer, expected)
-
-
-def test_earlier_attempts_count_all_passes_for_the_same_models():
-    removal = Removal("samples", "uniform")
-    present = removal.unlearn(NewtonFisher.preset("wu2026"))
-    with algorithms_of(VERSION_0_6):
-        earlier = removal.unlearn(NewtonFisher.preset("wu2026"))
-        assert "earlier_steps" not in removal.unlearn(OWN_MODELS).chosen
-    assert earlier.chosen["earlier_steps"] == ("all_passes",)
-    assert earlier.state.params.equal(present.state.params)
-    saved = earlier.cost.sample_gradients - present.cost.sample_gradients
-    assert saved == 3 * removal.keep.sum() - (OWNER == 2).sum()

@@ -1,6 +1,5 @@
 """The solver for large data: its bound, its cost, its fallback and its replays."""
 
-import json
 from collections import Counter
 from dataclasses import replace
 from functools import cache
@@ -8,7 +7,6 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from networks import blobs
 from noises import measured
 from replays import replay_request
@@ -16,7 +14,6 @@ from torch import nn
 from torch.nn import functional
 
 from dfl_unlearn import (
-    FastRetrain,
     FlatModel,
     ForgetRequest,
     NewtonFisher,
@@ -26,7 +23,6 @@ from dfl_unlearn import (
     unlearn,
     zoo,
 )
-from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import MissingDataError
 from dfl_unlearn.models.curvature import subsampled_newton
@@ -36,8 +32,6 @@ from dfl_unlearn.models.curvature.subsampled_hessian import (
     LinearPasses,
     SubsampledHessian,
 )
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
-from dfl_unlearn.unlearning.protocols.newton import earlier_subsampling
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4, 9])
 BARE = NewtonFisher(recovery_rounds=0)
@@ -49,7 +43,6 @@ KINDS = ["softmax", "pixels", "no bias", "binary", "regression"]
 @pytest.fixture
 def forced(monkeypatch):
     monkeypatch.setattr(subsampled_newton, "LEAST_ROWS", 0)
-    monkeypatch.setattr(earlier_subsampling, "LEAST_ROWS_OF_0_4", 0)
     monkeypatch.setattr(subsampled_newton, "LEAST_INPUTS", 0)
     monkeypatch.setattr(subsampled_newton, "_SUBSAMPLE", 300)
 
@@ -192,18 +185,6 @@ def test_samples_without_weight_might_as_well_be_absent(forced):
     assert first.theta.equal(second.theta)
 
 
-@pytest.mark.parametrize(
-    "protocol",
-    ["newton-fisher", FastRetrain(earlier_steps=("tight_tolerance",))],
-    ids=["newton-fisher", "fast-retrain"],
-)
-def test_small_runs_keep_their_results(protocol):
-    run = trained()
-    with algorithms_of(VERSION_0_3):
-        earlier = unlearn(run, REQUEST, protocol)
-    assert unlearn(run, REQUEST, protocol).state.params.equal(earlier.state.params)
-
-
 def test_fast_retrain_keeps_no_float64_copy_of_large_data(forced, monkeypatch):
     gradient, caches = Objective.gradient, []
 
@@ -219,33 +200,25 @@ def test_fast_retrain_keeps_no_float64_copy_of_large_data(forced, monkeypatch):
 
 def test_the_two_solvers_do_not_share_their_noise(forced):
     run = trained()
-    with algorithms_of(VERSION_0_3):
-        earlier = unlearn(run, REQUEST, BARE)
-    present = unlearn(run, REQUEST, BARE)
-    difference = (present.state.mean() - earlier.state.mean()).norm()
-    assert difference > present.info["noise_norm"]
+    full = unlearn(run, REQUEST, replace(BARE, subsampled_newton=False))
+    subsampled = unlearn(run, REQUEST, BARE)
+    difference = (subsampled.state.mean() - full.state.mean()).norm()
+    assert difference > subsampled.info["noise_norm"]
 
 
-@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["newton-fisher", "fast-retrain"])
-@pytest.mark.parametrize("release", [VERSION_0_3, VERSION_0_4, RELEASE])
 def test_an_attempt_is_resumed_and_replayed_by_the_solver_that_began_it(
-    forced, tmp_path, protocol, release
+    forced, tmp_path, protocol
 ):
     run = trained(tmp_path / "run")
-    with algorithms_of(release):
-        first = unlearn(run, REQUEST, protocol, folder=run.folder)
+    first = unlearn(run, REQUEST, protocol, folder=run.folder)
     (path,) = run.folder.glob("outcomes/*/attempt.json")
     path.with_name("outcome.json").unlink()
-    if release == VERSION_0_3:  # as that version wrote it
-        attempt = json.loads(path.read_text()) | {"format": 1}
-        del attempt["algorithms"]
-        path.write_text(json.dumps(attempt))
     resumed = unlearn(run, REQUEST, protocol, folder=run.folder)
     commit_outcome(resumed)
     for outcome in (resumed, replay_request(trained(), run.folder, "r0")):
-        assert (PRODUCT in kinds(outcome)) == (release > VERSION_0_3)
+        assert PRODUCT in kinds(outcome)
         assert outcome.state.params.equal(first.state.params)
         assert outcome.ledger.entries == first.ledger.entries
 

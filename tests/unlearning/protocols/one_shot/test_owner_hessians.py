@@ -4,24 +4,17 @@ from dataclasses import replace
 
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 
-from dfl_unlearn import OneShotNewton, PeerData, load_run, simulate, unlearn
+from dfl_unlearn import OneShotNewton, PeerData, simulate, unlearn
 from dfl_unlearn.engine.personal_state import flatten_personal_state
 from dfl_unlearn.models.curvature.stored.newton_step import hessian_cost_per_sample
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
-from dfl_unlearn.simulation.training import curvature_statistics
 from dfl_unlearn.simulation.training.curvature_statistics import Statistics
-from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
-from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 from tests.unlearning.protocols.one_shot.test_one_shot_newton import (
     LOOSE,
     REQUESTS,
     SAMPLES,
     SEQUENCE,
     STORED,
-    peers,
-    settings,
     trained,
 )
 
@@ -69,20 +62,3 @@ def test_weights_by_size_need_no_local_sums():
 def test_released_versions_do_not_find_statistics_that_they_would_misread():
     assert "curvature/key" in trained("logistic").personal[0]
     assert "curvature/key" not in trained("logistic", record=SMALL).personal[0]
-
-
-def test_a_run_with_a_hessian_per_peer_is_continued_and_replayed(tmp_path, monkeypatch):
-    folder = tmp_path / "run"
-    run = simulate("ring", *settings("logistic", dtype="float64"), folder=folder)
-    with algorithms_of(VERSION_0_3):
-        for request in SEQUENCE[:2]:
-            run = commit_outcome(unlearn(run, request, LOOSE, folder=folder))
-    monkeypatch.setattr(curvature_statistics, "_MOST_OWN_BYTES", 0)
-    run = load_run(folder, data=peers())
-    outcome = unlearn(run, REQUESTS["class"], LOOSE, folder=folder)
-    assert outcome.preparation is None
-    run = commit_outcome(outcome)
-    assert not Statistics.find_for_run(run).own
-    (folder / "state/final.safetensors").unlink()
-    again = resume_and_replay_requests(folder, data=peers())
-    assert again.state.params.equal(run.state.params)

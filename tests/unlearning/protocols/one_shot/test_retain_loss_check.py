@@ -1,11 +1,9 @@
 """The heuristic step of ``one-shot-newton`` is checked on the retain set."""
 
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from minimizer import exact_minimizer
 
 from dfl_unlearn import (
@@ -19,7 +17,6 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import SolverDivergedError
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.one_shot import noisy_variants, retain_loss_check
 from dfl_unlearn.unlearning.protocols.one_shot.retain_loss_check import (
@@ -49,8 +46,9 @@ def force_verdict(monkeypatch, *, needs_solver):
 def test_a_good_step_is_kept_and_its_check_is_counted(limit, least, most, monkeypatch):
     monkeypatch.setattr(retain_loss_check, "_PROBE_SAMPLES", limit)
     checked = unlearn(trained("mlp"), SAMPLES, NAME)
-    with algorithms_of(VERSION_0_3):
-        unchecked = unlearn(trained("mlp"), SAMPLES, NAME)
+    variant = noisy_variants.StoredFactorsVariant
+    monkeypatch.setattr(variant, "check_and_repair", lambda *args: args[-1])
+    unchecked = unlearn(trained("mlp"), SAMPLES, NAME)
     assert checked.state.params.equal(unchecked.state.params)
     assert "note_steps" not in checked.info
     assert (unchecked.cost.messages, unchecked.cost.computing_peers) == (N - 1, 1)
@@ -137,12 +135,6 @@ def test_the_solver_discards_the_factors_and_is_replayed(monkeypatch, tmp_path):
     assert again.state.params.equal(run.state.params)
 
 
-def test_a_run_of_version_0_1_gets_the_same_solver(monkeypatch):
-    force_verdict(monkeypatch, needs_solver=True)
-    outcome = unlearn(replace(trained("mlp"), keyed=False), SAMPLES, NAME)
-    assert "kronecker factors" in {message.kind for message in outcome.messages}
-
-
 @pytest.mark.long
 def test_a_convex_solve_does_not_change_the_certificate(monkeypatch):
     single = unlearn(wide_softmax(), SAMPLES, NAME)
@@ -166,8 +158,6 @@ def test_the_backdoor_of_a_non_iid_peer_is_removed_without_losing_accuracy():
         return float((logits.argmax(1) == labels).float().mean())
 
     outcome = unlearn(run, request, NAME)
-    with algorithms_of(VERSION_0_3):
-        assert accuracy(unlearn(run, request, NAME)) < accuracy(run) - 0.05
     assert accuracy(outcome) > accuracy(run) - 0.02
     assert accuracy(run, triggered, 0) > 0.7
     assert accuracy(outcome, triggered, 0) < 0.03

@@ -7,7 +7,6 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 from torch import nn
 
@@ -23,7 +22,6 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
@@ -206,5 +204,3 @@ def test_a_summed_loss_needs_the_ball_and_steps_on_the_retain_set():
     assert status_with(loss, None) == "certified"
     assert status_with(loss, None, alignment="lightweight", clip_norm=1) == "heuristic"
     assert status_with(loss, None, residual_cap=9.0) == "heuristic"
-    with algorithms_of(VERSION_0_3):
-        assert status_with(loss, None) == "heuristic"

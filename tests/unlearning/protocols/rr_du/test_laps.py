@@ -7,7 +7,6 @@ from itertools import pairwise, permutations
 import networkx as nx
 import numpy as np
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 from networks import blobs
 
 from dfl_unlearn import (
@@ -27,7 +26,6 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     ScheduledChurn,
 )
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import neighbour_sets, search_path, shortest_path
@@ -57,9 +55,9 @@ def notes_of(outcome):
 )
 def test_a_random_walk_that_covers_the_network_is_kept(network, peers):
     run = trained(network, peers)
-    with algorithms_of(VERSION_0_3):
-        walk = route_of(run)
-    np.testing.assert_array_equal(route_of(run).holders, walk.holders)
+    route = route_of(run)
+    assert not route.laps
+    assert len(route.holders) == 60 * peers
 
 
 @pytest.mark.matrix(every=3)
@@ -82,8 +80,6 @@ def test_every_peer_steps_once_per_lap_and_relays_are_counted(network, peers):
     assert outcome.certificate.status == "certified"
     assert f"{len(holders)} hops in laps" in str(outcome.certificate)
     assert "took laps" in notes_of(outcome)
-    with algorithms_of(VERSION_0_3):
-        assert len(route_of(run).holders) == 60 * peers
 
 
 def test_a_walk_that_only_touches_the_farthest_peers_does_not_cover_them():

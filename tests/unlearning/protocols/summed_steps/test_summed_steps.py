@@ -7,12 +7,6 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import (
-    VERSION_0_4,
-    VERSION_0_5,
-    VERSION_0_6,
-    algorithms_of,
-)
 from replays import replay_request
 from torch import nn
 
@@ -28,12 +22,11 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.protocols import fast_retrain
-from dfl_unlearn.unlearning.protocols.summed_steps import earlier_choice, plan
+from dfl_unlearn.unlearning.protocols.summed_steps import plan
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import reach
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     orthogonalized,
@@ -48,7 +41,6 @@ COSTS = {
     "bytes": "payload_bytes",
     "simulated time": "simulated_seconds",
 }
-UNCAPPED = ("uncapped_steps",)
 SIZES = [70, 31, 95, 44]
 REQUEST = ForgetRequest.samples(2, [0, 7, 94])
 CONFIG = SimulationConfig(rounds=2, local=LocalSteps(batch_size=16), evaluate_every=0)
@@ -123,20 +115,12 @@ def planned_for(rounds, model, data=None):
     return run.replaced(config=replace(CONFIG, rounds=rounds))
 
 
-def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
+def test_the_default_takes_them_only_where_they_are_known_to_work():
     def solver(run, **fields):
         return FastRetrain(**fields).chosen_options(run)["solver"]
 
     run = planned_for(3000, network())
     assert solver(run) == "summed"
-    with algorithms_of(VERSION_0_6):
-        assert solver(run) == "token"
-        assert solver(trained(topology="exponential")) == "summed"
-        monkeypatch.setattr(earlier_choice, "LEAST_SAMPLES", sum(SIZES))
-        assert FastRetrain().chosen_options(run) == {
-            "solver": "summed",
-            "earlier_steps": ("requester_root", "three_passes", *UNCAPPED),
-        }
     assert solver(run, hops=9) == solver(run, solver="token") == "token"
     xavier, pretrained = network(), network()
     nn.init.xavier_normal_(xavier[1].weight)
@@ -145,23 +129,13 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
     table = planned_for(3000, network(), images(shape=(256,)))
     others = planned_for(2, network()), table, planned_for(3000, xavier)
     assert {solver(each) for each in others} == {"summed"}
-    with algorithms_of(VERSION_0_5):
-        assert {solver(each) for each in others} == {"token"}
-        assert FastRetrain().chosen_options(run) == {
-            "solver": "summed",
-            "earlier_steps": tuple(sorted((*plan.EARLIER_STEPS, "requester_root"))),
-        }
-    with algorithms_of(VERSION_0_4):
-        assert solver(run) == "token"
     with pytest.raises(InvalidHyperparameterError, match="hops"):
         replace(SUMMED, hops=9)
 
 
 def test_other_models_and_longer_training_aim_at_more_steps():
     def steps(run, **changes):
-        return plan.StepPlan.of(
-            run.replaced(config=replace(CONFIG, **changes)), 2, UNCAPPED
-        ).steps
+        return plan.least_steps(run.replaced(config=replace(CONFIG, **changes)))
 
     assert steps(trained()) == 20
     assert steps(trained(nn.BatchNorm1d(8))) == 90
@@ -170,7 +144,7 @@ def test_other_models_and_longer_training_aim_at_more_steps():
 
 @pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
-@pytest.mark.parametrize("begun", ["summed", "token", "by version 0.4.0"])
+@pytest.mark.parametrize("begun", ["summed", "token"])
 def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     begun, tmp_path, monkeypatch
 ):
@@ -184,15 +158,12 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     with monkeypatch.context() as patch:
         patch.setattr(fast_retrain, "default_solver", lambda run: (solvers[summed], ""))
         patch.setattr(OutcomeFolder, "write", killed)
-        with algorithms_of(VERSION_0_4 if begun.startswith("by") else RELEASE):
-            expected = unlearn(run, REQUEST, "fast-retrain")
+        expected = unlearn(run, REQUEST, "fast-retrain")
         with pytest.raises(KeyboardInterrupt):
             unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
     (file,) = tmp_path.glob("outcomes/*/attempt.json")
     attempt = json.loads(file.read_text())
     assert attempt.pop("chosen")["solver"] == ("summed" if summed else "token")
-    if begun.startswith("by"):
-        file.write_text(json.dumps(attempt | {"algorithms": VERSION_0_4}))
     monkeypatch.setattr(
         fast_retrain, "default_solver", lambda run: (solvers[not summed], "")
     )
@@ -201,21 +172,6 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     commit_outcome(resumed)
     for outcome in (resumed, replay_request(memory, tmp_path, "r0")):
         assert outcome.state.params.equal(expected.state.params)
-
-
-@pytest.mark.long
-def test_an_attempt_of_0_6_replays_its_uncapped_steps(tmp_path):
-    memory = trained(nn.LayerNorm(8))
-    with algorithms_of(VERSION_0_6):
-        earlier = unlearn(memory.save(tmp_path), REQUEST, SUMMED, folder=tmp_path)
-    assert earlier.notes[1] == "plan: 90 steps of 128 samples"
-    commit_outcome(earlier)
-    (file,) = tmp_path.glob("outcomes/*/attempt.json")
-    attempt = json.loads(file.read_text())
-    file.write_text(json.dumps(attempt | {"chosen": {"solver": "summed"}}))
-    replayed = replay_request(memory, tmp_path, "r0")
-    assert replayed.state.params.equal(earlier.state.params)
-    assert unlearn(memory, REQUEST, SUMMED).notes[1].startswith("plan: 20 steps")
 
 
 def test_many_peers_do_not_raise_the_passes_that_memorize_wrong_labels():
@@ -234,7 +190,7 @@ def test_a_long_training_raises_the_passes_only_with_augmentation():
     run = simulate(
         "server", PeerData.from_tensors(parts, test=parts[0]), module, CONFIG
     )
-    assert plan.StepPlan.of(run, 0, UNCAPPED).steps == 90  # for more than ten classes
+    assert plan.least_steps(run) == 90  # for more than ten classes
 
     def passes(**options):
         config = replace(CONFIG, rounds=2000, local=LocalSteps(epochs=1, **options))
