@@ -70,8 +70,7 @@ BACK_REFERENCES = {
     ("evaluation.evaluate_outcome", "evaluation.run_scores"),  # evaluate(run)
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
-    ("simulation.trained_run", "simulation.training.convergence_warnings"),  # str(run)
-    ("simulation.trained_run", "simulation.training.learning_check"),  # str(run)
+    ("simulation.trained_run", "simulation.run_summary"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
     # For graph methods and graph requests only:
     ("unlearning.protocols.at_peer.protocol", "graph.at_peer"),
@@ -80,6 +79,10 @@ BACK_REFERENCES = {
     ("engine.trainers.interface", "engine.config"),
     ("simulation.run_traffic", "simulation.trained_run"),
     ("data.peer_data", "data.forget"),
+    ("data.class_counts", "data.peer_data"),
+    ("data.peer_data_checks", "data.peer_data"),
+    ("data.request_repr", "data.forget"),
+    ("data.resolve_request", "data.forget"),
     ("data.graph_requests", "data.forget"),
     ("evaluation.metrics", "evaluation.evaluation_view"),
     ("models.modules.dry_run", "models.flat"),
@@ -176,7 +179,7 @@ def test_back_references_close_only_small_circles_within_a_package(imports):
             "from dfl_unlearn.simulation.trained_run import TrainedRun",
             True,
         ),
-        ("simulation.trained_run", "from dfl_unlearn import simulate", True),
+        ("engine.config", "from dfl_unlearn import simulate", True),
         ("models.flat", "import dfl_unlearn.accounting.rdp", True),
         ("rng", "def f():\n from dfl_unlearn.data.peer_data import PeerData", True),
         (
