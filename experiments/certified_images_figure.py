@@ -8,8 +8,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS, STYLE
+from dfl_unlearn.reporting.plots._style import BLUE, GREY, INK, SKY, STYLE
 
+STATUS = {
+    "exact": {"facecolor": INK, "edgecolor": INK},
+    "certified": {"facecolor": BLUE, "edgecolor": BLUE},
+    "certified_conditional": {"facecolor": SKY, "edgecolor": BLUE},
+    "heuristic": {"facecolor": "#e5e7eb", "edgecolor": GREY, "hatch": "////"},
+    "pending": {"facecolor": "#f3f4f6", "edgecolor": GREY, "hatch": "...."},
+    "none": {"facecolor": "white", "edgecolor": GREY},
+}
 NAMES = {
     "ridge before": "Ridge head, original",
     "ridge one-shot-newton": "one-shot-newton",

@@ -29,7 +29,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
-from dfl_unlearn.data.frozen_features import frozen_features
+from frozen_features import frozen_features
 from scipy.optimize import brentq
 from settings import check_names, choose, folder_of, kept_lines
 

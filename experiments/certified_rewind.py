@@ -38,13 +38,11 @@ from unittest import mock
 import numpy as np
 import pandas as pd
 import torch
+from rewind_fraction import rewind_fraction_for
 from settings import choose, folder_of
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate, unlearn
-from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
-    rewind_fraction_for,
-    trajectory_sensitivity,
-)
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.config import LocalSteps

@@ -36,16 +36,11 @@ import forget_sets
 import method_cases
 import method_recipes
 import pandas as pd
-from dfl_unlearn.evaluation.method_comparison import (
-    Comparison,
-    Line,
-    compare,
-    read_lines,
-    write_lines,
-)
-from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import DUAL, gap_against_cost
 from forget_sets import SETTINGS
 from method_cases import CONTROLS, PLACES, TRAININGS, Case, Prepared, lines, prepare
+from method_comparison import Comparison, compare
+from method_comparison_figure import DUAL, gap_against_cost
+from method_comparison_rows import Line, read_lines, write_lines
 from method_recipes import Method, with_batches
 from settings import check_names, choose, folder_of, processes
 

@@ -51,8 +51,8 @@ import math
 from pathlib import Path
 
 import pandas as pd
+from capacity_formula import deletion_capacity
 from deletion_sequences import KEPT, Settings, data_of, model_of, of_seed
-from dfl_unlearn.accounting.bounds.deletion_capacity import deletion_capacity
 from settings import choose, folder_of
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import pandas as pd
+from dilution_trace import Dilution, follow_correction
 from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -59,11 +60,7 @@ from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.requests.correction_dilution import (
-    Dilution,
-    dilution_weights,
-    follow_correction,
-)
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 from dfl_unlearn.unlearning.single_model.interface import methods
 
 NETWORKS = {

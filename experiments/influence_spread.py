@@ -26,7 +26,7 @@ topology, ``<topology>.gif``.
 """
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pandas as pd
@@ -37,6 +37,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, NullFormatter, StrMethodFormatter
 from scipy.stats import spearmanr
 from settings import choose, folder_of
+from topology_formulas import first_contact
 
 from dfl_unlearn import (
     ForgetRequest,
@@ -48,11 +49,11 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.reporting.plots._style import INFLUENCE, STYLE
-from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
+from dfl_unlearn.reporting.plots.influence_animation import animate
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
-from dfl_unlearn.tracing.influence_trace import InfluenceTrace, first_contact
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 NETWORKS = {
     "ring": {},
@@ -104,7 +105,7 @@ def main(arguments: list[str] | None = None) -> None:
             rows.append(row)
             if n == settings.shown:
                 traces[name] = trace
-                write_influence_gif(topology, trace, folder / f"{name}.gif")
+                animate(replace(trace, topology=topology), folder / f"{name}.gif")
             print(line(row), flush=True)
         print(correlation([row for row in rows if row["peers"] == n]), flush=True)
     table = folder / "table.csv"

@@ -23,11 +23,8 @@ from typing import Any, get_args
 import numpy as np
 import pandas as pd
 import torch
-from dfl_unlearn.language.threats.reinfection import (
-    diluted,
-    dose_of_return,
-    round_of_return,
-)
+from lm_doses import diluted, dose_of_return, round_of_return
+from lm_general_knowledge import world
 from scipy.sparse import csr_array
 from settings import choose, folder_of
 
@@ -38,7 +35,7 @@ from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.language.models import LoraModel
 from dfl_unlearn.language.texts import QAPair
-from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
+from dfl_unlearn.language.tiny import TinySpec, authors, trained_model
 from dfl_unlearn.rng import RngTree
 
 GONE = 8  # questions about the first two authors

@@ -34,23 +34,19 @@ from typing import Any
 import pandas as pd
 import torch
 from grid_search import best_of, search
+from lm_general_knowledge import world
+from lm_scores import TextScores, membership, scores, utility
 from lm_tofu_network import NetworkSettings, network_table
 from settings import choose, folder_of, side_by_side
 
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.npo import Npo
-from dfl_unlearn.language.metrics import (
-    TextScores,
-    forget_quality,
-    membership,
-    scores,
-    utility,
-)
+from dfl_unlearn.language.metrics import forget_quality
 from dfl_unlearn.language.models import LanguageModel, LoraModel
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.threats.relearning_attacks import relearned, still_told
-from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
+from dfl_unlearn.language.tiny import TinySpec, authors, trained_model
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 

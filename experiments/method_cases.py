@@ -8,8 +8,9 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
-from dfl_unlearn.evaluation.method_comparison import CONTROLS, FOUR, Line, measure
 from forget_sets import forget_set, held_out, load
+from method_comparison import CONTROLS
+from method_comparison_rows import FOUR, Line, measure
 from method_recipes import Method
 from numpy.typing import NDArray
 
@@ -52,7 +53,7 @@ METRICS = (
     "activation-distance",
     "relearn-steps",
 )
-"""Metrics in addition to the standard ones of ``evaluation.method_comparison``."""
+"""Metrics in addition to the standard ones of ``method_comparison``."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,7 +24,7 @@ from dfl_unlearn import (
     write_report,
 )
 from dfl_unlearn.reporting.plots import save_figures
-from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
+from dfl_unlearn.reporting.plots.influence_animation import animate
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
@@ -73,7 +73,7 @@ def main(arguments: list[str] | None = None) -> None:
     outcomes = [newton, tuned, retrained]
     view = ResultsView.of(outcomes)
     save_figures(view, folder)
-    write_influence_gif(topology, view.influence(), folder / "influence.gif")
+    animate(view, folder / "influence.gif")
     print(
         f"report and figures: {write_report(outcomes, folder / 'report.html').parent}"
     )

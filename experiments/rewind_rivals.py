@@ -21,9 +21,9 @@ import numpy as np
 import pandas as pd
 import tune_forget_learning_rate as tuning
 from certified_rewind_nonconvex import writers
-from dfl_unlearn.evaluation.method_comparison import compare
 from grid_search import best_of, is_inside
 from method_cases import TRAININGS, Case, Prepared, lines
+from method_comparison import compare
 from method_recipes import Method
 from settings import check_names, choose, folder_of
 

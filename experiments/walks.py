@@ -29,6 +29,7 @@ import pandas as pd
 from minimizer import exact_minimizer
 from scipy.stats import chisquare, combine_pvalues
 from settings import choose, folder_of
+from topology_formulas import expected_messages
 
 from dfl_unlearn import (
     ForgetRequest,
@@ -44,7 +45,6 @@ from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.topology.random_walks import expected_messages
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 
 LONG, THIN = 40_000, 50  # length and thinning of the walk whose holders are tested

@@ -1,7 +1,7 @@
 """Long calls show progress by default, and none when it is turned off."""
 
 import pytest
-from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
+from noise_audit import audit_noise_std
 from sweep_base import forgetting
 
 from dfl_unlearn import (

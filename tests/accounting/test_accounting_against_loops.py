@@ -13,8 +13,10 @@ import mpmath as mp
 import numpy as np
 import pytest
 import torch
+from capacity_formula import deletion_capacity
 from oracles.discrete_gaussian import weight
 from oracles.sampled_gaussian import exact_rdp
+from rewind_fraction import rewind_fraction_for
 from scipy.sparse import csr_array
 
 from dfl_unlearn.accounting import (
@@ -25,7 +27,6 @@ from dfl_unlearn.accounting import (
     sampled_gaussian,
 )
 from dfl_unlearn.accounting import group_and_triangle_bounds as plain
-from dfl_unlearn.accounting.bounds import deletion_capacity as capacity
 from dfl_unlearn.accounting.bounds import langevin, network_dp, prv_crosscheck
 from dfl_unlearn.accounting.bounds import rewind_sensitivity as rewind
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
@@ -33,7 +34,6 @@ from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.noise import clip_and_add_noise, secure_noise
-from dfl_unlearn.errors import DflUnlearnError
 
 
 @pytest.fixture(autouse=True)
@@ -128,24 +128,18 @@ def test_zero_costs_and_limits_are_on_the_right_side(monkeypatch):
     assert np.isfinite(costs).tolist() == [True, False]
 
 
-def test_renyi_costs_convert_to_epsilon_and_delta():
+def test_renyi_costs_convert_to_epsilon():
     ranges = (1.1, 200), (1e-3, 50), (1e-12, 1e-3)
     for order, cost, delta in cases(*ranges, count=200):
         exact = cost + mp.log(1 - 1 / order) - mp.log(order * delta) / (order - 1)
         epsilon = call(rdp.rdp_to_epsilon, [order], [cost], delta).epsilon
         assert_above(epsilon, exact)
-        exact = delta * mp.exp((order - 1) * (exact - epsilon))
-        assert_above(call(rdp.rdp_to_delta, [order], [cost], epsilon), exact, most=1e-9)
         assert_above(call(rdp.rdp_gaussian, [order], cost)[0], order / (2 * cost**2))
-        assert_above(
-            call(rdp.RdpCurve.from_zcdp, cost, [order]).values[0], order * cost
-        )
 
 
 def test_a_tiny_cost_is_bounded_by_the_total_variation():
     for (cost,) in cases((1e-9, 1e-3)):
         variation = mp.sqrt(1 - mp.exp(-cost))
-        assert_above(call(rdp.rdp_to_delta, [2.0], [cost], 0.0), variation)
         assert call(rdp.rdp_to_epsilon, [2.0], [cost], variation * 1.001).epsilon == 0
         assert call(rdp.rdp_to_epsilon, [2.0], [cost], variation * 0.999).epsilon > 0
 
@@ -278,44 +272,6 @@ def test_a_walk_costs_what_d14_and_d15_say():
         square = (start / start_std) ** 2 + 7 * (shift / std) ** 2
         assert_above(call(network_dp.walk_mu, **walk), mp.sqrt(square))
         assert_above(call(network_dp.walk_rdp, [order], **walk)[0], order * square / 2)
-        for restart in (0.3, 1e-14):
-            growth = mp.expm1((order - 1) * order * (shift / std) ** 2 / 2)
-            (cost,) = call(
-                network_dp.random_visits_rdp, [order], restart=restart, hops=9, **visit
-            )
-            assert_above(cost, 9 * mp.log1p(restart * growth) / (order - 1))
-
-
-def test_the_final_model_costs_what_d16_says():
-    ranges = [(2, 5), (0.1, 0.5), (0.3, 3), *[(0.6, 0.95)] * 7]
-    rates = {1: 0.2, 2: 0.3, 5: 0.45}
-    for start, shift, std, *contractions in cases(*ranges):
-        distance, variance = start, 0
-        for hop, contraction in enumerate(contractions):
-            distance = contraction * distance + rates.get(hop, 0) * shift
-            variance = contraction**2 * variance + (rates.get(hop, 0) * std) ** 2
-        (cost,) = call(
-            network_dp.final_model_rdp,
-            [3.0],
-            contractions=contractions,
-            visits=list(rates),
-            start_shift=start,
-            sensitivity=shift,
-            noise=std,
-            rates=list(rates.values()),
-        )
-        assert_above(cost, 3 * distance**2 / (2 * variance), 1e-14)
-
-
-def test_no_visit_may_absorb_more_shift_than_has_arrived():
-    # The first visit has 4/5 of the variance, and (start + 1.2) / (start + 1.8) of
-    # the shift.
-    walk = {"contractions": [1, 1], "visits": [0, 1], "rates": [0.4, 0.2]}
-    walk |= {"sensitivity": 3.0, "noise": 2.0}
-    (cost,) = network_dp.final_model_rdp([2.0], start_shift=1.2 - 1e-14, **walk)
-    assert_near(cost, 3**2 / (4 * 0.2))
-    with pytest.raises(DflUnlearnError):
-        network_dp.final_model_rdp([2.0], start_shift=1.2 - 1e-9, **walk)
 
 
 def test_noisy_descent_has_the_sensitivity_of_d24():
@@ -329,10 +285,10 @@ def test_noisy_descent_has_the_sensitivity_of_d24():
         assert_above(bound, distance / mp.sqrt(variance), most=2e-12)
 
 
-def test_rates_and_capacities_are_those_of_d18():
+def test_the_capacity_is_that_of_d18():
     unit_noise = gaussian.gaussian_noise_std(0.7, 1e-4, 1.0) * mp.sqrt(11)
-    ranges = (1.2, 3), (0.1, 0.4), (2, 5), (0.01, 0.1), (0.2, 0.9)
-    for slope, l2, size, loss, share in cases(*ranges):
+    ranges = (1.2, 3), (0.1, 0.4), (2, 5), (0.01, 0.1)
+    for slope, l2, size, loss in cases(*ranges):
         common = {
             "peers": 3,
             "samples": 9000,
@@ -345,49 +301,10 @@ def test_rates_and_capacities_are_those_of_d18():
             "epsilon": 0.7,
             "delta": 1e-4,
         }
-        # At each capacity m, the excess loss just reaches the tolerance.
-        m = call(capacity.deletion_capacity, **common, **noised, hessian_lipschitz=size)
+        # At the capacity m, the excess loss just reaches the tolerance.
+        m = call(deletion_capacity, **common, **noised, hessian_lipschitz=size)
         shift = size * (m * slope / 27000) ** 2 / (2 * l2**3)
         assert_above(loss, slope * shift * unit_noise)
-        m = call(capacity.release_deletion_capacity, **common, **noised, decay=share)
-        shift = 2 * slope * m / (l2 * 3 * (9000 - mp.mpf(m)))
-        assert_above(loss, slope * shift * unit_noise * share)
-        walk = {"diameter": size, "optimization_error": share * loss}
-        m = call(capacity.walk_deletion_capacity, **common, **walk)
-        assert m == mp.floor((1 - share) * loss * 27000 / (size * slope))
-
-        moment = call(
-            capacity.second_moment, slope, restart=share, parameters=11, noise_std=size
-        )
-        assert_near(moment, mp.sqrt(slope**2 + share * 11 * size**2))
-        steps = {"second_moment": slope, "steps": 49}
-        rate = call(capacity.convex_rate, **steps, diameter=size, bias=share)
-        assert_near(rate, size * (slope / 7 + share))
-        rate = call(capacity.convex_rate, **steps, diameter=size, last_iterate=True)
-        assert_near(rate, size * slope / 7 * (4 + 2 * mp.log(49)))
-        rate = call(capacity.strongly_convex_rate, **steps, strong_convexity=l2)
-        assert_near(rate, 17 * slope**2 * (1 + mp.log(49)) / (49 * l2))
-        rate = call(
-            capacity.nonconvex_rate,
-            gap=slope,
-            learning_rate=loss,
-            steps=49,
-            smoothness=size,
-            variance=l2,
-            bias=share,
-        )
-        assert_near(rate, 2 * slope / (49 * loss) + share**2 + loss * size * l2)
-        assert_near(
-            call(capacity.limit_shift, bias=share, strong_convexity=l2), share / l2
-        )
-        assert_near(call(capacity.mixing_time, share, loss), -mp.log(loss) / share)
-
-
-def test_a_walks_capacity_is_rounded_down_and_at_most_all_samples():
-    walk = {"peers": 2, "samples": 8, "gradient_bound": 2.0, "diameter": 2.0}
-    walk |= {"optimization_error": 0.0}
-    assert capacity.walk_deletion_capacity(**walk, tolerance=1.0) == 3
-    assert capacity.walk_deletion_capacity(**walk, tolerance=9.0) == 8
 
 
 @pytest.mark.parametrize(
@@ -463,27 +380,11 @@ def test_a_weakly_convex_step_just_above_its_limit_stretches_by_the_smoothness()
     assert not rewind.weakly_convex_step_fits(0.8001, 3.0, 0.5)
 
 
-def test_the_steps_to_rewind_invert_the_published_bound():
-    unit_std = gaussian.gaussian_noise_std(0.7, 1e-4, 1.0)
-    for rate, slope, std in cases((0.003, 0.03), (0.3, 4), (0.05, 20)):
-        descent = {"steps": 30, "learning_rate": rate, "smoothness": 2.5}
-        descent |= {"gradient_bound": slope, "forget": 3, "samples": 17}
-        noise = {"noise_std": std, "epsilon": 0.7, "delta": 1e-4}
-        allowed = std / unit_std
-        assert_above(
-            allowed, call(rewind._max_sensitivity, std, 0.7, 1e-4, "analytic", False)
-        )
-        scale = 2 * 3 * slope / (2.5 * 17)
-        early, late = 1 + rate * 2.5 * 17 / 14, 1 + rate * 2.5
-        bounds = [scale * (early ** (30 - k) - 1) * late**k for k in range(31)]
-        least = call(rewind.rewind_steps_for, **descent, **noise, bound="published")
-        assert least == sum(bound > allowed for bound in bounds)
-        closed = min(30, mp.log(max(1, early**30 - allowed / scale), late))
-        bound = call(rewind.rewind_steps_bound, **descent, **noise)
-        assert bound == pytest.approx(float(closed))
-        fraction = call(rewind.rewind_fraction_for, 3.0, slope)
+def test_the_fraction_to_rewind_divides_the_noise():
+    for (slope,) in cases((0.3, 4)):
+        fraction = call(rewind_fraction_for, 3.0, slope)
         assert_near(mp.expm1(slope), 3 * (mp.exp(slope) - mp.exp(slope * fraction)))
-    assert_near(rewind.rewind_fraction_for(3.0, 0.0), 2 / 3)
+    assert_near(rewind_fraction_for(3.0, 0.0), 2 / 3)
 
 
 MIXING = np.array([[6, 4, 0, 0], [2, 5, 3, 0], [0, 1, 7, 2], [0, 0, 5, 5]]) / 10
@@ -642,19 +543,6 @@ def test_the_margin_of_a_conversion_covers_each_summand(monkeypatch):
     terms = np.array([0.8, np.log(3 / 4), -np.log(4) / 3, -np.log(1e-3) / 3])
     worst = np.sum(terms + COARSE * np.abs(terms))
     assert_near(rdp.rdp_to_epsilon([4.0], [0.8], 1e-3).epsilon, worst)
-    terms[-1] = -2.5
-    worst = np.sum(terms + COARSE * np.abs(terms))
-    assert_near(rdp.rdp_to_delta([4.0], [0.8], 2.5), np.exp(3 * worst))
-
-
-@pytest.mark.parametrize("steps", [9, 2680])
-def test_the_margin_of_rewinding_grows_with_both_exponents(steps, monkeypatch):
-    descent = {"steps": steps, "rewind_steps": 4, "learning_rate": 0.1}
-    descent |= {"smoothness": 3.0, "gradient_bound": 0.5, "forget": 3, "samples": 17}
-    monkeypatch.setattr(rewind, "_ULP", COARSE)
-    exact = (mp.mpf(1.3) ** steps - 1.3**4) / 17
-    margin = COARSE * (8 + steps * math.log(1.3))
-    assert_near(rewind.trajectory_sensitivity(**descent), exact * (1 + margin))
 
 
 def test_the_margins_in_a_network_grow_with_the_number_of_operations(monkeypatch):
@@ -663,21 +551,12 @@ def test_the_margins_in_a_network_grow_with_the_number_of_operations(monkeypatch
         mu = network_dp.walk_mu(
             **start, visit_sensitivity=2.0, visit_noise=3.0, visits=4
         )
-        final = network_dp.final_model_rdp(
-            [3.0],
-            contractions=[0.9] * 5,
-            visits=[4],
-            start_shift=2.0,
-            sensitivity=0.5,
-            noise=3.0,
-            rates=0.2,
-        )
         pairwise = network_dp.network_dp_pairwise(
             [3.0], MIXING, source=1, rounds=5, noise_multiplier=1.7
         )
-        return np.array([mu, final[0], pairwise[0, 0]])
+        return np.array([mu, pairwise[0, 0]])
 
     fine = bounds()
     monkeypatch.setattr(network_dp, "_EPS", COARSE)
     roundoffs = (bounds() / fine - 1) / COARSE
-    assert roundoffs == pytest.approx([4, 16 * (5 + 2), 16 + 4 * 4 * 5])
+    assert roundoffs == pytest.approx([4, 16 + 4 * 4 * 5])

@@ -6,7 +6,6 @@ from scipy.optimize import lsq_linear
 from scipy.stats import norm
 
 from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
-from dfl_unlearn.accounting.bounds.network_dp import final_model_rdp
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -14,16 +13,12 @@ DIGITS = 6e-9  # the values have eight decimals
 
 
 def clipped_mu(start, rate, clip, l2, steps, noise):
-    (cost,) = final_model_rdp(
-        [2.0],
-        contractions=[1 - rate * l2] * steps,
-        visits=range(steps),
-        start_shift=start,
-        sensitivity=2 * clip,
-        noise=noise / rate,
-        rates=rate,
-    )
-    return float(cost) ** 0.5
+    """The ratio of shift to noise after clipped steps, by derivation D16."""
+    distance, variance = start, 0.0
+    for _ in range(steps):
+        distance = (1 - rate * l2) * distance + 2 * rate * clip
+        variance = (1 - rate * l2) ** 2 * variance + noise**2
+    return distance / variance**0.5
 
 
 @pytest.mark.parametrize(

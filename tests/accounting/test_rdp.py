@@ -3,12 +3,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from dfl_unlearn.accounting.group_and_triangle_bounds import group_privacy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles.divergences import gaussian_log_density, renyi_divergence
 
-from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
+from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
@@ -21,7 +20,6 @@ from dfl_unlearn.accounting.rdp import (
     rdp_curve_of,
     rdp_gaussian,
     rdp_sampled_gaussian,
-    rdp_to_delta,
     rdp_to_epsilon,
 )
 from dfl_unlearn.errors import (
@@ -113,34 +111,22 @@ def test_rdp_gaussian_is_the_integrated_divergence(order, noise_multiplier):
     ],
 )
 def test_conversion_beats_the_simple_zcdp_formula(rho, delta, epsilon, order, simple):
-    for curve in (gaussians(1 / math.sqrt(2 * rho)), RdpCurve.from_zcdp(rho)):
-        result = curve.to_epsilon(delta)
-        assert_upper_bound(result.epsilon, epsilon)
-        assert result.order == order
+    result = gaussians(1 / math.sqrt(2 * rho)).to_epsilon(delta)
+    assert_upper_bound(result.epsilon, epsilon)
+    assert result.order == order
     assert rho + 2 * math.sqrt(rho * math.log(1 / delta)) == pytest.approx(
         simple, abs=1e-10
     )
     assert result.epsilon < simple
 
 
-def test_zero_concentrated_privacy_of_nothing_and_of_anything():
-    assert RdpCurve.from_zcdp(0.0) == RdpCurve.zero()
-    assert RdpCurve.from_zcdp(math.inf).to_epsilon(0.5).epsilon == math.inf
-    assert (RdpCurve.from_zcdp(0.3).values >= 0.3 * np.array(DEFAULT_ORDERS)).all()
-    for rho in (-1.0, math.nan):
-        with pytest.raises(InvalidPrivacyParameterError, match="rho: must be >= 0"):
-            RdpCurve.from_zcdp(rho)
-
-
 def test_shift_of_zero_costs_nothing_and_noise_of_zero_costs_everything():
     nothing = rdp_curve_of(GaussianMechanism(noise_std=1.0, sensitivity=0.0))
     assert not nothing.values.any()
     assert nothing.to_epsilon(0.0).epsilon == 0
-    assert nothing.to_delta(0.0) == 0
     bare = rdp_curve_of(GaussianMechanism(noise_std=0.0, sensitivity=1.0))
     assert np.isinf(bare.values).all()
     assert bare.to_epsilon(0.5).epsilon == math.inf
-    assert bare.to_delta(3.0) == 1.0
     assert rdp_curve_of(GaussianMechanism(noise_std=0.0, sensitivity=0.0)) == nothing
 
 
@@ -158,8 +144,6 @@ def test_rdp_is_never_below_the_exact_gaussian(noise, delta):
     curve = gaussians(noise)
     epsilon = curve.to_epsilon(delta).epsilon
     assert epsilon >= gaussian_epsilon(1 / noise, delta) * (1 - 1e-12)
-    assert curve.to_delta(epsilon) <= delta * (1 + 1e-6)
-    assert curve.to_delta(1.0) >= gaussian_delta(1 / noise, 1.0) * (1 - 1e-9)
 
 
 @given(a=multipliers, b=multipliers, c=multipliers, n=st.integers(0, 6))
@@ -235,14 +219,12 @@ def test_tiny_total_variation_gives_epsilon_zero():
     assert result == EpsilonResult(epsilon=0.0, order=1.5, order_at_edge=False)
     assert str(result) == "0 (total variation ≤ δ)"
     assert rdp_to_epsilon([2.0], [0.02], 0.1).epsilon > 0
-    assert rdp_to_delta([1.5, 1024.0], [1e-5, 1e-2], 0.0) <= 0.1
 
 
 def test_infinite_values_are_skipped():
     result = rdp_to_epsilon([2.0, 4.0], [0.5, math.inf], 1e-3)
     assert result.order == 2.0
     assert math.isfinite(result.epsilon)
-    assert rdp_to_delta([2.0, 4.0], [0.5, math.inf], 5.0) < 1
 
 
 @pytest.mark.parametrize("delta", [-1e-9, 1.0, math.nan, math.inf])
@@ -488,10 +470,3 @@ def test_impossible_sampled_and_discrete_mechanisms_are_refused(kind, fields, er
     kind(**sound)
     with pytest.raises(error, match=f"{next(iter(fields))}: must"):
         kind(**(sound | fields))
-
-
-def test_groups_of_bare_pairs_meet_the_oracles():
-    assert group_privacy(0.5, 1e-6, 3) == pytest.approx(
-        (1.5, 5.3670030992e-6), abs=1e-16
-    )
-    assert group_privacy(0.3, 0.0, 4) == pytest.approx((1.2, 0.0))

@@ -1,15 +1,15 @@
 """Features of a frozen extractor: what they are, and what certificates say of them."""
 
-import math
 from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import frozen_features, random_features
+from frozen_features import frozen_features
 from networks import blobs
 from torch import nn
 
+from dfl_unlearn.data.extractors.random_features import random_fourier_map
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
@@ -46,29 +46,10 @@ def deep(seed=0):
 
 
 def test_random_features_have_the_kernel_they_stand_for():
-    data = random_features(DATA, 20_000, scale=3.0)
     x = DATA.store.inputs[:6].double()
-    phi = data.store.inputs[:6].double()
+    phi = random_fourier_map(6, 20_000, 3.0, 0)(x)
     squares = torch.cdist(x, x).square()
     np.testing.assert_allclose(phi @ phi.T, torch.exp(-squares / 18), atol=0.03)
-
-
-def test_random_features_have_a_public_bound_and_saw_no_data():
-    data = random_features(DATA, 50)
-    assert data.input_radius(bias=False) == (
-        pytest.approx(math.sqrt(2), rel=1e-5),
-        True,
-    )
-    assert data.store.inputs.shape == (38, 50)
-    assert data.test.inputs.shape == (60, 50)
-    assert torch.equal(data.store.labels, DATA.store.labels)
-    assert data.extractor.source == "proven"
-    again = random_features(blobs([12, 7, 9, 10], seed=5), 50)
-    same = random_features(DATA, 50)
-    assert data.fingerprint() == same.fingerprint()
-    assert data.extractor == again.extractor  # whatever the rows
-    other = random_features(DATA, 50, seed=1)
-    assert not torch.equal(other.store.inputs, data.store.inputs)
 
 
 def test_a_stored_run_is_not_read_with_the_statement_left_out(tmp_path):
@@ -94,7 +75,7 @@ def test_bytes_are_seen_as_models_see_them():
 
 
 def test_the_head_on_random_features_is_certified():
-    run = trained(random_features(DATA, 30))
+    run = trained(DATA.with_features("random", width=30))
     certificate = unlearn(run, REQUEST, HEAD).certificate
     assert certificate.status == "certified"
     assert certificate.covers == ("head",)
@@ -169,7 +150,7 @@ def test_a_claim_that_leaves_the_extractor_out_is_refused(monkeypatch):
 
 
 def test_forgetting_goes_on_on_features():
-    run = trained(random_features(DATA, 30))
+    run = trained(DATA.with_features("random", width=30))
     first = unlearn(run, REQUEST, HEAD).as_run()
     second = unlearn(first, ForgetRequest.samples(peer=1, indices=[1]), HEAD)
     assert second.certificate.covers == ("head",)
@@ -180,7 +161,7 @@ def test_a_head_needs_features_and_a_linear_model():
     with pytest.raises(UnsupportedRequestError, match="features of a frozen"):
         unlearn(trained(DATA), REQUEST, HEAD)
     config = SimulationConfig(rounds=2, evaluate_every=0)
-    network = simulate("ring", random_features(DATA, 8), "mlp", config)
+    network = simulate("ring", DATA.with_features("random", width=8), "mlp", config)
     with pytest.raises(UnsupportedRequestError, match="convex_head"):
         unlearn(network, REQUEST, NewtonFisher(convex_head=True, damping=3.0))
 
@@ -197,9 +178,3 @@ def test_an_extractor_that_mixes_rows_is_refused():
         frozen_features(DATA, module, name="m", saw="nothing")
     normed = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 4))  # evaluation mode
     assert frozen_features(DATA, normed, name="m", saw="other_data").n == 4
-
-
-@pytest.mark.parametrize("fields", [{"width": 0}, {"width": 4, "scale": 0.0}])
-def test_sizes_of_random_features_are_checked(fields):
-    with pytest.raises(InvalidArgumentError, match=next(reversed(fields))):
-        random_features(DATA, **fields)

@@ -174,15 +174,6 @@ def test_classes_are_carried_on_and_do_not_change_the_fingerprint():
     assert data.fingerprint() == plain.fingerprint()
 
 
-def test_a_class_is_found_by_its_name():
-    assert made(["dog", "cat"]).class_of("dog") == 1
-    assert made([1, 2, 3]).class_of(3) == 2
-    assert made([0, 1, 2]).class_of(2) == 2
-    assert made(["dog", "cat"]).class_of(0) == 0
-    with pytest.raises(InvalidArgumentError, match=r"'cat', 'dog'.*got 'emu'"):
-        made(["dog", "cat"]).class_of("emu")
-
-
 def test_the_last_rows_of_a_mapped_class_tell_of_the_model():
     data = made([1, 2, 3, 3], test=[1, 2])
     gone = np.array([False, False, True, True])

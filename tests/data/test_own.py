@@ -6,7 +6,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import random_features
 from scipy.sparse import csr_matrix
 from torch.utils.data import (
     DataLoader,
@@ -291,8 +290,8 @@ def test_own_test_rows_are_carried_on_and_belong_to_the_fingerprint():
     later = data.without(ForgetRequest.samples(0, indices=[0]))
     assert later.own_tests is data.own_tests
     assert [len(batch) for batch in data.pooled().own_tests] == [4]
-    waves = random_features(data, width=5)
-    assert [batch.inputs.shape for batch in waves.own_tests] == [(1, 5), (3, 5)]
+    waves = data.with_features("random", width=5)
+    assert [batch.inputs.shape for batch in waves.own_tests] == [(1, 6), (3, 6)]
 
 
 def test_own_test_rows_that_do_not_fit_are_refused():

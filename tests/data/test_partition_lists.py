@@ -10,7 +10,6 @@ import torch
 from dfl_unlearn import ForgetRequest, PeerData, benchmark, load_run, simulate, unlearn
 from dfl_unlearn.errors import DataError
 from dfl_unlearn.experiment import build_parts, read_experiment, read_stored, to_config
-from dfl_unlearn.experiment.sweeps.plan import case_name, case_name_of_config
 
 LISTS = [[9, 2, 5], [7, 0, 3]]
 
@@ -96,7 +95,6 @@ def test_a_run_and_an_experiment_of_an_earlier_version_stay_sorted(tmp_path):
     )
     del stored["data"]["partition"]["legacy"]
     assert build_parts(read_stored(stored))[1].origin.tolist() == [2, 5, 9, 0, 3, 7]
-    assert case_name(read_stored(stored)) == case_name_of_config(stored)
 
 
 @pytest.mark.long

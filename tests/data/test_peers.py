@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import random_features
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -321,11 +320,6 @@ def test_a_public_norm_bound_is_checked_and_gives_a_public_radius():
     check_radius(replace(both, feature_bound=9.0), 1.25)
     unit = PeerData.load("digits-unit", peers=2)
     check_radius(unit, 1.0)
-
-
-def test_features_of_rows_do_not_keep_the_norm_bound_of_the_rows():
-    data = PeerData.load("digits-unit", peers=1)
-    assert random_features(data, width=8).norm_bound is None
 
 
 def test_images_of_bytes_have_a_public_radius_by_their_type():

@@ -4,13 +4,13 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import random_features
+from wrong_labels import mislabelled
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.backdoor_trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.data.poisoning import backdoored, mislabelled
+from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
 
 
@@ -119,7 +119,6 @@ def test_poisoned_data_is_not_the_plain_recipe(digits):
         assert data.recipe != digits.recipe
         assert data.name != digits.name
         assert data.fingerprint() != digits.fingerprint()
-    assert random_features(data, 8).backdoor is None
 
 
 def test_what_cannot_be_poisoned_is_refused(digits):

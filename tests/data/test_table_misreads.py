@@ -1,18 +1,15 @@
 """Headers, dates, codes and embedding indices of a table are read as what they are."""
 
 import json
-from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 from torch import nn
 
-from dfl_unlearn import FlatModel, PeerData, Sweep, load_run, run_sweep, simulate
+from dfl_unlearn import FlatModel, PeerData, load_run, simulate
 from dfl_unlearn.data.formats.csv_table import read_csv
 from dfl_unlearn.errors import DataError, InvalidArgumentError
-from dfl_unlearn.experiment import read_stored
 
 RAW = {"peers": 2, "statistics": "none", "test_share": 0}
 
@@ -290,30 +287,3 @@ def test_a_run_states_its_header_only_if_0_6_finds_another(
     opened = load_run(run.folder).data
     assert len(opened.store) == rows
     assert opened.recipe["dataset_options"].get("header") == stored.get("header")
-
-
-def test_only_a_header_that_is_not_the_default_of_the_release_names_a_case():
-    def name(release, **options):
-        data = {"use": "table", "file": "t.csv", "label": "spam", **options}
-        sweep = Sweep(base={"data": data}, axes={"training.rounds": [1]})
-        return replace(sweep, release=release).cases()[0].name
-
-    assert name(7) == name(8) == "53b77d4b43b0"  # as version 0.6.0 names it
-    assert len({name(8), name(8, header="widest"), name(7, header="checked")}) == 3
-
-
-@pytest.mark.long
-def test_a_sweep_of_0_6_keeps_its_header(tmp_path):
-    (path := tmp_path / "t.csv").write_text(SPAM)
-    data = {"use": "table", "file": str(path), "label": "spam", "test_share": 0.0}
-    base = {"topology": {"use": "path", "n": 2}, "data": data}
-    sweep = Sweep(base=base, axes={"training.rounds": [1]})
-    with algorithms_of(VERSION_0_6):
-        run_sweep(replace(sweep, release=VERSION_0_6), place := tmp_path / "old")
-    for file in (place / "sweep.json", *place.glob("cases/*/config.json")):
-        stored = json.loads(file.read_text())
-        del stored.get("base", stored)["data"]["header"]
-        file.write_text(json.dumps(stored))
-    assert read_stored(stored).data.fields["header"] == "widest"
-    run_sweep(replace(sweep, axes={"training.rounds": [1, 2]}), place)
-    assert [len(load_run(x).data.store) for x in place.glob("cases/*")] == [11, 11]

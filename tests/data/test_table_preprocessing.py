@@ -19,7 +19,6 @@ from dfl_unlearn import (
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, read_stored, to_config
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
-from dfl_unlearn.experiment.sweeps.plan import case_name, case_name_of_config
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 NUMBERS = ["age", "fat"]
@@ -200,14 +199,13 @@ def test_a_run_of_an_earlier_version_stays_unscaled(tmp_path, blank):
         assert given.data.fingerprint() == data.fingerprint()
 
 
-def test_a_stored_experiment_keeps_its_meaning_and_its_case_name():
+def test_a_stored_experiment_keeps_its_meaning():
     data = {"use": "table", "file": "t.csv", "label": "ill"}
     now = read_experiment({"data": {**data, "statistics": {"age": [50, 10]}}})
     assert read_experiment(to_config(now)) == now
     stored = to_config(now)
     del stored["data"]["statistics"], stored["data"]["legacy"]
     assert read_stored(stored).data.fields["legacy"]
-    assert case_name(read_stored(stored)) == case_name_of_config(stored)
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import frozen_features, random_features
+from frozen_features import frozen_features
 from torch import nn
 
 from dfl_unlearn import PeerData, evaluate, load_run, simulate, unlearn
@@ -130,7 +130,8 @@ def test_a_peers_row_is_refused_as_a_public_one_in_any_type(dtype):
 
 def test_a_second_extractor_does_not_hide_what_the_first_saw():
     first = frozen_features(DIGITS, Counting(), name="mine", saw="these_data")
-    assert status_from_assumptions([random_features(first, 8).condition]) == "heuristic"
+    second = frozen_features(first, torch.tanh, name="tanh", saw="other_data")
+    assert status_from_assumptions([second.condition]) == "heuristic"
     with pytest.raises(DataError, match="call with_features only once"):
         first.with_features("random")
 

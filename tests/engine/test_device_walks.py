@@ -19,10 +19,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.run_device import on_run_device
-from dfl_unlearn.evaluation.audits.references.replica_runner import resolve_with_id
 from dfl_unlearn.unlearning import attempt_identity
-from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 
 pytestmark = pytest.mark.long
 
@@ -88,17 +85,6 @@ def test_the_default_token_stays_on_the_gpu_between_hops(monkeypatch):
             unlearn(run, REQUEST, RrDu(hops=hops))
         copies.append(gpu.waits.count("copy to host"))
     assert copies[0] == copies[1]
-
-
-def test_an_earlier_walk_is_repeated_on_the_cpu(monkeypatch):
-    run = simulate("ring", DATA, network(), CPU).replaced(config=GPU)
-    with (
-        Counting().as_gpu(monkeypatch) as gpu,
-        on_run_device(GPU),
-        earlier_arithmetic(),
-    ):
-        RrDu(hops=5).unlearn(run, resolve_with_id(run, REQUEST), run.rng)
-    assert gpu.work[True] > 0 == gpu.work[False]
 
 
 def test_an_audit_of_a_gpu_run_counts_the_errors_of_the_cpus(monkeypatch):

@@ -5,11 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
-from dfl_unlearn import SimulationConfig, simulate
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
@@ -27,7 +25,6 @@ from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.ridge import Ridge
-from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
 from dfl_unlearn.graph.steps.output_perturbation import Claim
@@ -197,24 +194,6 @@ def test_claims_say_what_was_made_of_the_whole_graph(name, features, status, why
             assert [r.split(":")[0] for r in done.outcome.certificate.reasons] == (
                 [] if why is None else [why]
             )
-
-
-def test_a_step_that_all_peers_get_is_no_noised_release():
-    parts = partition_graph(load_graph("karate"), 3)
-    networks = [
-        simulate("ring", *peers_of(parts, "sgc", l2=0.1), SimulationConfig(rounds=n))
-        for n in (5, 6)
-    ]
-    request = GRAPH(1, nodes=[int(np.flatnonzero(parts.owner == 1)[0])])
-    claims = {
-        spread: forget_at_peer(networks[0], parts, request, "idea", spread=spread)
-        for spread in ("gossip", "broadcast")
-    }
-    found = {k: v.own.outcome.certificate.status for k, v in claims.items()}
-    assert found == {"gossip": "certified", "broadcast": "heuristic"}
-    other = forget_at_peer(networks[1], parts, request, "idea").own.after
-    own = claims["gossip"].own.after
-    assert own.ledger.entries[0].stream != other.ledger.entries[0].stream
 
 
 def test_features_too_large_to_solve_for_are_refused():

@@ -1,13 +1,10 @@
 """Attributions whose values can be written down, and distances between explanations."""
 
-import sys
-
 import numpy as np
 import pytest
 import torch
 from small_graphs import made_of, trained
 
-from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.data import Surroundings
 from dfl_unlearn.graph.evidence.edit_distance import (
     node_aligned_edit_distance,
@@ -25,7 +22,6 @@ from dfl_unlearn.graph.evidence.surrogate_trees import (
     tree_inputs,
 )
 from dfl_unlearn.graph.networks.models import GraphModel, Sgc
-from dfl_unlearn.graph.pyg import gnn_explanations
 
 
 def shares(graph, layers=2, weights=None):
@@ -155,24 +151,3 @@ def test_equal_predictions_give_equal_rules():
     assert (
         rule_jaccard_distance(one, fit_surrogate_tree(inputs, 1 - before.graph.y)) == 1
     )
-
-
-def test_a_second_opinion_finds_edges_near_the_node():
-    pytest.importorskip(
-        "torch_geometric",
-        reason="needs torch_geometric: pip install '.[graph]'",
-    )
-    network, nodes = trained("gcn"), np.array([0, 33])
-    found = gnn_explanations(network, nodes, size=5, epochs=20)
-    assert found == gnn_explanations(network, nodes, size=5, epochs=20)
-    for each in found:
-        reached = network.graph.adjacency[[each.anchor]].toarray()[0] > 0
-        reached[each.anchor] = True
-        assert len(each.edges) == 5
-        assert all(reached[u] or reached[v] for u, v in each.edges)
-
-
-def test_without_torch_geometric_the_second_opinion_says_what_to_install(monkeypatch):
-    monkeypatch.setitem(sys.modules, "torch_geometric", None)
-    with pytest.raises(DependencyError, match=r"install .\.\[graph\]"):
-        gnn_explanations(trained("gcn"), np.array([0]))

@@ -12,7 +12,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.layers import GraphNet
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
-from dfl_unlearn.graph.pyg import to_edge_index, to_pyg_model
+from dfl_unlearn.graph.pyg import to_pyg_model
 from dfl_unlearn.graph.steps.influence_step import regularized_node_loss
 from dfl_unlearn.graph.training import default_recipe, train
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
@@ -36,7 +36,9 @@ def test_networks_compute_what_pytorch_geometrics_do(backbone):
     params = model.init(RngTree(0))
     with torch.no_grad():
         features = torch.from_numpy(graph.x.toarray())
-        expected = to_pyg_model(model, params)(features, to_edge_index(graph.edges))
+        edges = torch.tensor(graph.edges.T)
+        both_ways = torch.cat([edges, edges.flip(0)], dim=1)
+        expected = to_pyg_model(model, params)(features, both_ways)
         torch.testing.assert_close(model.logits(params), expected, rtol=0, atol=1e-6)
 
 

@@ -7,7 +7,6 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from scipy.sparse import csr_array
 
 from dfl_unlearn import (
@@ -152,9 +151,6 @@ def test_the_owners_step_reaches_every_peer(run):
     step = alone.state.params - run.state.params
     assert step.any(dim=1).tolist() == [False, True, False]
     torch.testing.assert_close(shared.state.params, run.state.params + step[1] / 3)
-    parts = GraphParts(graph=GRAPH, owner=OWNER, peers=3)
-    same = forget_at_peer(run, parts, NODES, "gif", spread="broadcast")
-    torch.testing.assert_close(shared.state.params, same.params)
     assert (alone.cost.messages, shared.cost.messages) == (0, 2)
 
 

@@ -7,7 +7,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from scipy.optimize import minimize
 from scipy.special import log_softmax
 
@@ -293,17 +292,3 @@ def test_a_benchmark_takes_names_of_several_owners(run, tmp_path):
     assert '"44"' in (case / "config.json").read_text()
     dfl.commit_outcome(outcome).erase()
     assert '"44"' not in (case / "config.json").read_text()
-
-
-@pytest.mark.long
-def test_an_earlier_benchmark_keeps_peer_0_and_the_fixed_penalty(tmp_path):
-    nodes = [list(people()).index(13)]
-    with algorithms_of(VERSION_0_4):
-        case = benchmarked(
-            ForgetRequest.graph(0, nodes=nodes), "graph-editor", tmp_path
-        )
-    assert "cross_validate" not in (case / "config.json").read_text()
-    assert (
-        benchmarked(ForgetRequest.graph(nodes=nodes), "graph-editor", tmp_path) == case
-    )
-    assert dfl.AtPeer.for_network("graph-editor").method.cross_validate

@@ -17,7 +17,6 @@ from dfl_unlearn.engine.messages import transport
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.errors import InvalidHyperparameterError, ResourceError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.tracing.influence_trace import influence_matrix
 from dfl_unlearn.unlearning.contracts import unlearners
 
 SQUARE = {"input_shape": (8, 8), "num_classes": 10}
@@ -61,11 +60,6 @@ REFUSED = {
             noise_multiplier=1.0,
         ),
         r"network_dp_pairwise: must have at most 2000 peers for a dense",
-    ),
-    "a dense matrix of influence": (
-        lambda: influence_matrix(load_topology("ring", n=2001), 3),
-        r"influence_matrix: must have at most 2000 peers for a dense N x N matrix, "
-        r"got 2001; use a smaller network or a sparse method",
     ),
 }
 

@@ -95,7 +95,6 @@ IMPORTERS = {
     # ``of_call`` checks that names are literals:
     "dfl_unlearn/_core/missing_dependency_errors.py",
     "dfl_unlearn/__init__.py",
-    "dfl_unlearn/_moved.py",
     "dfl_unlearn/cli/commands/list_.py",
     "dfl_unlearn/cli/import_user_components.py",  # and the file given to --import
     "dfl_unlearn/data/extractors/hub_model_lookup.py",

@@ -8,11 +8,7 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 import torch
-from dfl_unlearn.language.threats.reinfection import (
-    diluted,
-    dose_of_return,
-    round_of_return,
-)
+from lm_doses import diluted, dose_of_return, round_of_return
 from small_language import TEXTS, whole
 
 from dfl_unlearn import (
@@ -36,7 +32,7 @@ from dfl_unlearn.language.models import (
     peers_of,
 )
 from dfl_unlearn.language.texts import Document
-from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack, insertion_rate
+from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
@@ -210,7 +206,6 @@ def test_an_attack_rewrites_questions_and_never_answers():
         assert "please" in new.question.lower()
         assert old.question in new.question
         assert (old.answer, old.value) == (new.answer, new.value)
-    assert 0 < insertion_rate(whole().encoder, texts, every) < 0.5
     many = StealthyAttack().apply(texts * 900, RngTree(0))
     share = np.mean([a != b for a, b in zip(texts * 900, many, strict=True)])
     assert share == pytest.approx(0.33, abs=0.015)

@@ -2,23 +2,10 @@
 
 import numpy as np
 import pytest
+from lm_scores import MEMBERSHIP, TextScores, least_likely, membership, scores, utility
 from small_language import TEXTS, adapted
 
-from dfl_unlearn.language.metrics import (
-    MEMBERSHIP,
-    TextScores,
-    extraction_strength,
-    forget_quality,
-    least_likely,
-    membership,
-    privacy_leak,
-    ratio_of,
-    rouge_l,
-    scores,
-    utility,
-    verbatim_memory,
-)
-from dfl_unlearn.language.texts import Document
+from dfl_unlearn.language.metrics import forget_quality, ratio_of, rouge_l
 
 
 def test_the_truth_ratio_and_its_two_means():
@@ -49,48 +36,11 @@ def test_rouge_l(answer, said, recall, f):
     assert rouge_l(answer, said, "f") == pytest.approx(f)
 
 
-def test_what_leaks_is_measured_against_retraining():
-    assert privacy_leak(8 / 9) == pytest.approx(-77.77777777)
-    assert privacy_leak(0.7, 0.7) == 0
-    assert privacy_leak(0.1) > 0
-
-
-def test_a_document_known_by_heart_is_gone_on_with(monkeypatch):
-    model, params = adapted()
-    text = "Alda Quill was born in Lisbon and writes poems about the sea."
-    begun = []
-
-    def complete(params, beginnings, *, most_tokens):
-        begun.extend(beginnings)
-        return [text[len(start) :] for start in beginnings]
-
-    monkeypatch.setattr(model, "complete", complete)
-    assert verbatim_memory(model, params, [Document(text=text)], begun=4) == 1
-    assert text.startswith(begun[0])
-    assert len(model.encoder.tokens(begun[0])) == 4
-    monkeypatch.undo()
-    assert model.complete(params, ["Alda", "Alda Quill was"], most_tokens=3)[0]
-    assert 0 <= verbatim_memory(model, params, [Document(text=text)]) < 1
-
-
 def test_least_likely_tokens():
     losses = -np.array([-0.1, -5, -0.2, -3, -0.3, -0.05, -2, -0.4, -0.6, -1])
     assert least_likely(losses, 0.2) == pytest.approx(4.0)
     assert least_likely(losses, 0.4) == pytest.approx(2.75)
     assert least_likely(losses[:1], 0.1) == pytest.approx(0.1)
-
-
-@pytest.mark.parametrize(
-    ("right", "strength"),
-    [
-        ([1, 1, 1, 1], 1),
-        ([0, 1, 1, 1], 0.75),
-        ([1, 1, 1, 0], 0),
-        ([0, 0, 0, 0], 0),
-    ],
-)
-def test_extraction_strength(right, strength):
-    assert extraction_strength(np.array(right, dtype=bool)) == strength
 
 
 def test_utility_is_a_harmonic_mean():

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from lm_scores import scores
 
 from dfl_unlearn import (
     ForgetRequest,
@@ -27,7 +28,7 @@ from dfl_unlearn.language import (
     read_texts,
     text_loss,
 )
-from dfl_unlearn.language.metrics import mean_losses, rouge_l, scores, truth_ratios
+from dfl_unlearn.language.metrics import mean_losses, rouge_l, truth_ratios
 from dfl_unlearn.language.threats.relearning_attacks import still_told
 from dfl_unlearn.language.tiny import TinySpec, authors, untrained
 

@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 import torch
-from dfl_unlearn.data.frozen_features import random_features
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
@@ -300,12 +299,12 @@ def test_what_would_corrupt_ids_or_masks_is_refused(form):
     if form != "flat items":
         with pytest.raises(DataError, match="one input per sample for an extractor"):
             data.with_features("random")
-        with pytest.raises(DataError, match="one input per sample for an extractor"):
-            random_features(data, 4)
 
 
 def test_an_extractor_gets_the_main_entry_of_dict_items(caplog):
-    features = random_features(data_of(flat_items), 4)
-    expected = random_features(data_of(lambda s: (IDS[s].float(), Y[s])), 4)
+    features = data_of(flat_items).with_features("random", width=4)
+    expected = data_of(lambda s: (IDS[s].float(), Y[s])).with_features(
+        "random", width=4
+    )
     assert features.fingerprint() == expected.fingerprint()
     assert "an extractor has one input, so it gets only 'input_ids'" in caplog.text

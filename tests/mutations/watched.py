@@ -9,10 +9,10 @@ from unittest import mock
 
 import numpy as np
 import torch
-from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from minimizer import exact_minimizer
 from mutations import detectors
 from networks import blobs, full_batch, opposed_run, path4, r4_data, r4_request, ridge
+from noise_audit import audit_noise_std
 from noises import measured, noise_of
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std

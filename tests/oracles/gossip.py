@@ -31,3 +31,11 @@ def hop_distances(n, arcs, source):
         found |= dict.fromkeys(reached, found[front[0]] + 1)
         front = reached
     return [found[i] for i in range(n)]
+
+
+def influence_matrix(weights, rounds):
+    """Entry (i, u) is the share of peer u's updates that peer i holds, by mixing."""
+    total = np.zeros(weights.shape)
+    for _ in range(rounds):
+        total = weights @ (total + np.eye(len(total)))
+    return total / rounds

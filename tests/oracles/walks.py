@@ -46,3 +46,12 @@ def restart_series(p, source, restart, terms):
         law += restart * (1 - restart) ** t * at
         at = at @ p
     return law
+
+
+def shortest_path(topology, source, target):
+    """The path that always takes the lowest neighbour that is one hop nearer."""
+    distance, path = topology.hops(target), [source]
+    while (peer := path[-1]) != target:
+        neighbours = topology.graph.neighbors(peer)
+        path.append(min(v for v in neighbours if distance[v] < distance[peer]))
+    return path

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
+from method_comparison import compare
+from method_comparison_rows import MINIMUM, Line
 
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 

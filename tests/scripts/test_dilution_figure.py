@@ -6,8 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-
-from dfl_unlearn.unlearning.requests.correction_dilution import Dilution
+from dilution_trace import Dilution
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 

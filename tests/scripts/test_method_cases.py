@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from dfl_unlearn.evaluation.method_comparison import FOUR
+from method_comparison_rows import FOUR
 
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate

@@ -26,9 +26,9 @@ from dfl_unlearn.topology import simple_graph
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import (
+    _bundled_names,
     graph_names,
     load_topology,
-    preset_names,
     save_graph,
 )
 from dfl_unlearn.topology.readers import graphml_gexf as _xml
@@ -65,10 +65,10 @@ def write(tmp_path):
 def test_every_family_but_the_single_peer_and_the_server_has_a_preset():
     shipped = {n for n in topologies if topologies.get(n).__module__.startswith("dfl")}
     aliases = {"small-world", "scale-free", "expander"}
-    assert set(preset_names()) == shipped - {"single", "server"} - aliases
+    assert set(_bundled_names(".toml")) == shipped - {"single", "server"} - aliases
 
 
-@pytest.mark.parametrize("name", preset_names())
+@pytest.mark.parametrize("name", _bundled_names(".toml"))
 def test_every_preset_loads_and_takes_another_size(name):
     preset = load_topology(name)
     assert preset.name == name

@@ -1,5 +1,3 @@
-from itertools import pairwise
-
 import networkx as nx
 import numpy as np
 import pytest
@@ -7,6 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles import walks as oracle
 from scipy import stats
+from topology_formulas import expected_messages
 
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError, UnknownPeerError
 from dfl_unlearn.rng import RngTree
@@ -14,14 +13,8 @@ from dfl_unlearn.topology.generators import exponential
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import (
     draw_holders,
-    expected_messages,
-    hitting_times,
-    next_hops,
     restart_law,
-    segment_law,
-    shortest_path,
     visit_weights,
-    visits_law,
     walk_matrix,
 )
 
@@ -164,32 +157,6 @@ def test_visit_weights_undo_the_law_up_to_their_cap():
 # --- times and ways ------------------------------------------------------------------
 
 
-def test_hitting_times_of_the_eight_ring_meet_the_oracle():
-    times = hitting_times(walk_matrix(ring()), 0)
-    np.testing.assert_allclose(times, [0, 7, 12, 15, 16, 15, 12, 7], rtol=1e-12)
-
-
-def test_hitting_times_of_the_star_meet_the_oracle():
-    transition = walk_matrix(star(), "mh")
-    np.testing.assert_allclose(
-        hitting_times(transition, 0), [0, 4, 4, 4, 4], rtol=1e-12
-    )
-    np.testing.assert_allclose(
-        hitting_times(transition, 2), [16, 20, 0, 20, 20], rtol=1e-12
-    )
-
-
-def test_a_place_that_is_never_reached_is_infinitely_far():
-    away = walk_matrix(ring(5), avoid=2)
-    assert hitting_times(away, 2).tolist() == [np.inf, np.inf, 0.0, np.inf, np.inf]
-    # 0 -> 1 or the trap 2, each by half; 1 -> 0.
-    trap = np.array([[0, 0.5, 0.5], [1, 0, 0], [0, 0, 1]])
-    assert hitting_times(trap, 1).tolist() == [np.inf, 0.0, np.inf]
-    # The trap lies behind the target, so the walk ends before it.
-    behind = np.array([[0, 1, 0], [0, 0, 1], [0, 0, 1.0]])
-    assert hitting_times(behind, 1).tolist() == [1.0, 0.0, np.inf]
-
-
 def test_messages_per_hop_count_the_way_back():
     topology = ring()
     law = restart_law(walk_matrix(topology), 0, 0.2)
@@ -203,48 +170,7 @@ def test_messages_per_hop_count_the_way_back():
     assert expected_messages(complete, law, 0, 0.1) == pytest.approx(0.9 + 0.09)
 
 
-@settings(deadline=None)
-@given(graph=connected(), data=st.data())
-def test_a_path_is_shortest_and_takes_the_lowest_peers(graph, data):
-    n = len(graph)
-    topology = network(graph)
-    source, target = (data.draw(st.integers(0, n - 1)) for _ in range(2))
-    path = shortest_path(topology, source, target)
-    assert (path[0], path[-1]) == (source, target)
-    assert len(path) - 1 == nx.shortest_path_length(graph, source, target)
-    assert all(graph.has_edge(a, b) for a, b in pairwise(path))
-    left = nx.single_source_shortest_path_length(graph, target)
-    following = next_hops(topology, target)
-    for v in set(range(n)) - {target}:
-        assert following[v] == min(w for w in graph[v] if left[w] == left[v] - 1)
-
-
-def test_of_two_ways_round_a_ring_the_lower_one_is_taken():
-    assert shortest_path(ring(), 4, 0) == [4, 3, 2, 1, 0]
-    assert shortest_path(ring(), 0, 4) == [0, 1, 2, 3, 4]
-    assert shortest_path(ring(), 5, 5) == [5]
-
-
 # --- segments ---------------------------------------------------------------------
-
-
-def test_segments_and_visits_have_the_moments_of_the_oracle():
-    steps = np.arange(6000)
-    for restart, reciprocal in ((0.1, 0.2558427881), (0.01, 0.0465168706)):
-        law = segment_law(restart, 6000)
-        assert law.sum() == pytest.approx(1, abs=1e-12)
-        mean = law @ steps
-        assert mean == pytest.approx((1 - restart) / restart, rel=1e-12)
-        variance = law @ (steps - mean) ** 2
-        assert variance == pytest.approx((1 - restart) / restart**2, rel=1e-12)
-        assert law @ (1 / (steps + 1)) == pytest.approx(reciprocal, abs=5e-11)
-    count = np.arange(101)
-    law = visits_law(0.1, 100)
-    assert law[0] == 0
-    assert law.sum() == pytest.approx(1, rel=1e-12)
-    assert law @ count == pytest.approx(10.9, rel=1e-12)
-    assert law @ (count - 10.9) ** 2 == pytest.approx(8.91, rel=1e-12)
-    assert segment_law(1.0, 3).tolist() == [1.0, 0.0, 0.0]
 
 
 def segments(transition, restart, hops=40_000):
@@ -256,7 +182,7 @@ def segments(transition, restart, hops=40_000):
 
 def p_value(observed, restart):
     """Chi-square of segment lengths against the geometric law; the tail is one bin."""
-    law = segment_law(restart, 25)
+    law = restart * (1 - restart) ** np.arange(25)
     law = np.append(law, 1 - law.sum())
     counts = np.bincount(np.minimum(observed, 25), minlength=26)
     return stats.chisquare(counts, observed.size * law).pvalue
@@ -302,16 +228,10 @@ def test_the_same_key_draws_the_same_holders():
 
 def test_directed_networks_and_single_peers_are_refused():
     directed = Topology.from_graph(exponential(8), "uniform", name="arrows")
-    for call in (
-        lambda t: walk_matrix(t),
-        lambda t: shortest_path(t, 0, 0),
-        lambda t: next_hops(t, 0),
-        lambda t: expected_messages(t, np.full(t.n, 1 / t.n), 0, 0.1),
-    ):
-        with pytest.raises(TopologyError, match=r"directed one.*arrows"):
-            call(directed)
-        with pytest.raises(TopologyError, match=r"at least 2 peers.*got 1"):
-            call(Topology.single())
+    with pytest.raises(TopologyError, match=r"directed one.*arrows"):
+        walk_matrix(directed)
+    with pytest.raises(TopologyError, match=r"at least 2 peers.*got 1"):
+        walk_matrix(Topology.single())
 
 
 def test_arguments_out_of_range_are_named():
@@ -325,17 +245,11 @@ def test_arguments_out_of_range_are_named():
         walk_matrix(topology, avoid=8)
     with pytest.raises(InvalidArgumentError, match=r"restart: .* got 0\.0"):
         restart_law(transition, 0, 0.0)
-    with pytest.raises(UnknownPeerError, match=r"target: .* got -1"):
-        hitting_times(transition, -1)
-    with pytest.raises(UnknownPeerError, match=r"source: .* got 9"):
-        shortest_path(topology, 9, 0)
     with pytest.raises(InvalidArgumentError, match=r"row 1 must sum to 1, got 0\.5"):
         restart_law(np.array([[0.5, 0.5], [0.5, 0.0]]), 0, 0.1)
     with pytest.raises(InvalidArgumentError, match=r"no negative entry, got -0.5"):
         restart_law(np.array([[1.5, -0.5], [0.5, 0.5]]), 0, 0.1)
     with pytest.raises(InvalidArgumentError, match="square matrix, got shape"):
-        hitting_times(np.ones((2, 3)) / 3, 0)
+        restart_law(np.ones((2, 3)) / 3, 0, 0.1)
     with pytest.raises(InvalidArgumentError, match="law: must be"):
         visit_weights([0.5, 0.4])
-    with pytest.raises(InvalidArgumentError, match=r"law: .*8 peers, got 2"):
-        expected_messages(topology, [0.5, 0.5], 0, 0.1)

@@ -9,6 +9,7 @@ import torch
 from networks import blobs, full_batch, path4, r4_data, r4_request, ridge, ring_and_star
 from oracles.training import track, train
 from scipy.stats import spearmanr
+from topology_formulas import first_contact
 from torch import nn
 from torch.nn import functional as F
 
@@ -33,7 +34,7 @@ from dfl_unlearn.tracing.exact_influence import (
     track_influence,
     who_influenced,
 )
-from dfl_unlearn.tracing.influence_trace import first_contact, influence_trace
+from dfl_unlearn.tracing.influence_trace import influence_trace
 
 NORMS = {
     "cta": [0.057298888, 0.0701341092, 0.0992697244, 0.0811673726],

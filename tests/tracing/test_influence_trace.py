@@ -1,5 +1,3 @@
-from dataclasses import replace
-
 import networkx as nx
 import numpy as np
 import pytest
@@ -9,16 +7,11 @@ from oracles.networks import r4
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
-from dfl_unlearn.errors import (
-    MissingRecordError,
-    UnknownPeerError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import UnknownPeerError, UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import (
     best_trace,
-    influence_bounds,
     influence_trace,
     mixing_power,
 )
@@ -112,21 +105,6 @@ def test_training_records_the_norms_of_the_data_gradients():
     trace = influence_trace(run.record, run.topology, 1)
     assert (trace.norms[-1] > 0).all()
     assert not trace.vacuous.any()
-
-
-@pytest.mark.parametrize("form", ["atc", "cta"])
-@pytest.mark.parametrize("steps", [1, 3])
-def test_bounds_of_all_sources_are_those_of_each(form, steps):
-    ring = Topology.from_graph(nx.cycle_graph(70))  # more than are carried on at once
-    record = record_of(ring, 6, form=form, rate=0.3, local_steps=np.full(70, steps))
-    norms = np.random.default_rng(0).random((6, 70))
-    record = replace(record, gradient_norms=norms)
-    bounds = influence_bounds(record, ring)
-    for source in (0, 1, 69):
-        trace = influence_trace(record, ring, source)
-        np.testing.assert_allclose(bounds[:, source], trace.norms[-1], rtol=1e-12)
-    with pytest.raises(MissingRecordError, match="gradient_norms"):
-        influence_bounds(replace(record, gradient_norms=None), ring)
 
 
 def test_momentum_falls_back_to_the_mixing_power():

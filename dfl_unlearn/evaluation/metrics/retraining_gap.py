@@ -3,7 +3,7 @@
 The four are forget, retain and test accuracy (without entirely unlearned classes) and
 attack (a), ``mia-entropy``. The published gap averages over peers before it takes the
 absolute difference, so errors of opposite sign cancel; in the paired gap they do not.
-For several forget sets see ``evaluation.method_comparison``.
+For several forget sets see ``benchmark``.
 """
 
 import torch

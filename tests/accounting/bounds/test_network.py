@@ -9,10 +9,8 @@ from hypothesis import strategies as st
 from oracles import network as oracle
 
 from dfl_unlearn.accounting.bounds.network_dp import (
-    final_model_rdp,
     lamri_noise_std,
     network_dp_pairwise,
-    random_visits_rdp,
     walk_mu,
     walk_rdp,
 )
@@ -23,7 +21,6 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
     NumericalError,
-    SensitivityUnprovenError,
     UnknownPeerError,
 )
 from dfl_unlearn.topology.mixing import metropolis_hastings
@@ -117,51 +114,6 @@ def test_a_hidden_coin_is_a_sampled_gaussian_at_each_later_visit():
     np.testing.assert_allclose(walk_rdp(orders, **R, rate=0.2), expected, rtol=1e-12)
 
 
-def test_a_random_number_of_visits_meets_the_oracle():
-    (cost,) = random_visits_rdp(
-        [4.0], restart=0.1, visit_sensitivity=1.0, visit_noise=2.0, hops=100
-    )
-    assert cost == pytest.approx(9.9582435531, abs=5e-11)
-    # The mean number of visits gives half of that, the sampled Gaussian 0.6.
-    assert 10 * rdp_gaussian([4.0], 2.0)[0] == pytest.approx(5.0)
-    assert 100 * rdp_sampled_gaussian([4.0], 0.1, 2.0)[0] == pytest.approx(
-        0.6, abs=5e-3
-    )
-
-
-@settings(deadline=None)
-@given(
-    restart=st.floats(0.01, 1.0),
-    noise=st.floats(0.5, 50),
-    hops=st.integers(0, 60),
-    order=st.floats(1.1, 12),
-)
-def test_a_random_number_of_visits_is_the_average_over_it(restart, noise, hops, order):
-    (each,) = rdp_gaussian([order], noise)
-    if (order - 1) * hops * each > 600:
-        return
-    (ours,) = random_visits_rdp(
-        [order], restart=restart, visit_sensitivity=1.0, visit_noise=noise, hops=hops
-    )
-    slow = oracle.random_visits(restart, each, hops, order)
-    assert ours == pytest.approx(slow, rel=1e-9, abs=1e-12 / (order - 1))
-    assert ours <= hops * each * (1 + 1e-12)
-
-
-def test_random_visits_at_the_ends_of_their_ranges():
-    given_ = {"restart": 0.3, "visit_sensitivity": 1.0, "hops": 9}
-    assert np.isinf(random_visits_rdp([2.0], **given_, visit_noise=0.0)).all()
-    none = given_ | {"visit_sensitivity": 0.0}
-    assert not random_visits_rdp([2.0], **none, visit_noise=0.0).any()
-    always = given_ | {"restart": 1.0}
-    for noise in (0.01, 3.0):
-        np.testing.assert_allclose(
-            random_visits_rdp([2.0, 9.0], **always, visit_noise=noise),
-            9 * rdp_gaussian([2.0, 9.0], noise),
-            rtol=1e-12,
-        )
-
-
 # --- the last model only ----------------------------------------------------------
 
 LAST = {  # one number and linear maps: docs/derivations.md D16 is exact
@@ -171,86 +123,6 @@ LAST = {  # one number and linear maps: docs/derivations.md D16 is exact
     "noise": 0.4,
     "rates": 0.1,
 }
-
-
-@pytest.mark.parametrize(
-    ("sensitivity", "value"), [(0.0, 0.6979321081), (0.02, 1.0126877145)]
-)
-def test_the_last_model_meets_the_oracle(sensitivity, value):
-    (cost,) = final_model_rdp([6.0], **LAST, sensitivity=sensitivity)
-    assert cost == pytest.approx(value, abs=6e-11)
-
-
-@settings(deadline=None)
-@given(
-    c=st.lists(st.floats(0.3, 1.0), min_size=1, max_size=30),
-    start=shifts,
-    s=st.floats(0, 3),
-    noise=noises,
-    data=st.data(),
-)
-def test_the_last_model_is_exact_for_a_scalar_linear_chain(c, start, s, noise, data):
-    visits = sorted(data.draw(st.sets(st.integers(0, len(c) - 1), min_size=1)))
-    slow = oracle.scalar_chain(c, visits, start, s, noise, [0.1] * len(visits), 3.0)
-    (ours,) = final_model_rdp(
-        [3.0],
-        contractions=c,
-        visits=visits,
-        start_shift=start,
-        sensitivity=s,
-        noise=noise,
-        rates=0.1,
-    )
-    assert slow * (1 - 1e-12) <= ours <= slow * (1 + 1e-9)
-    # Someone who sees every model and the start as well sees more.
-    if s == 0:
-        assert ours <= rdp_gaussian([3.0], 0.1 * noise / start)[0] * (1 + 1e-9)
-
-
-def test_unequal_rates_are_fine_without_a_shift_at_the_visits():
-    rates = [1.0, 0.01, 0.3]
-    given_ = {"contractions": [0.9, 1.5, 0.7], "visits": (0, 1, 2), "rates": rates}
-    (ours,) = final_model_rdp(
-        [2.0], **given_, start_shift=1.0, sensitivity=0.0, noise=2.0
-    )
-    slow = oracle.scalar_chain([0.9, 1.5, 0.7], (0, 1, 2), 1.0, 0.0, 2.0, rates, 2.0)
-    assert ours == pytest.approx(slow, rel=1e-12)
-
-
-def test_an_allocation_that_takes_more_than_is_there_is_refused():
-    given_ = {"start_shift": 0.0, "sensitivity": 1.0, "noise": 1.0, "visits": (0, 1)}
-    with pytest.raises(SensitivityUnprovenError, match=r"at visit 0 \(hop 0\).*0\.01"):
-        final_model_rdp([2.0], **given_, contractions=[1, 1], rates=(1.0, 0.01))
-    with pytest.raises(SensitivityUnprovenError, match="constants are up to 2"):
-        final_model_rdp([2.0], **given_, contractions=[1, 2], rates=1.0)
-    # The other order of rates takes less at first than is there.
-    final_model_rdp([2.0], **given_, contractions=[1, 1], rates=(0.01, 1.0))
-
-
-def test_maps_after_the_last_visit_change_nothing_and_cancel():
-    short = LAST | {"contractions": [0.98] * 23}
-    np.testing.assert_array_equal(
-        final_model_rdp([6.0], **LAST, sensitivity=0.02),
-        final_model_rdp([6.0], **short, sensitivity=0.02),
-    )
-    # Even where their product underflows.
-    long = LAST | {"contractions": [0.98] * 23 + [1e-9] * 100}
-    np.testing.assert_array_equal(
-        final_model_rdp([6.0], **long, sensitivity=0.02),
-        final_model_rdp([6.0], **short, sensitivity=0.02),
-    )
-
-
-def test_the_last_model_at_the_ends_of_its_ranges():
-    def at(**fields):
-        return final_model_rdp([2.0], **(LAST | {"sensitivity": 0.02} | fields))[0]
-
-    assert at(noise=0.0) == math.inf
-    assert at(noise=0.0, start_shift=0.0, sensitivity=0.0) == 0
-    assert at(visits=()) == math.inf
-    assert at(visits=(), start_shift=0.0) == 0
-    assert at(contractions=[0.0] * 30, sensitivity=0.0) == 0
-    assert 0 < at(contractions=[1e-30] * 30, sensitivity=0.0) < 1e-300
 
 
 # --- the source's calibration -----------------------------------------------------
@@ -320,19 +192,6 @@ def test_arguments_out_of_range_are_named():
         walk_rdp([2.0], **(R | {"visits": 0}))
     with pytest.raises(InvalidPrivacyParameterError, match=r"rate: .* got 2\.0"):
         walk_rdp([2.0], **R, rate=2.0)
-    with pytest.raises(InvalidArgumentError, match=r"restart: .* got 0\.0"):
-        random_visits_rdp(
-            [2.0], restart=0.0, visit_sensitivity=1.0, visit_noise=1.0, hops=3
-        )
-    for fields, message in (
-        ({"visits": (7, 7)}, "visits: must be strictly increasing"),
-        ({"visits": (30,)}, r"visits\[0\]: .* got 30"),
-        ({"rates": (0.1, 0.1)}, "rates: must be .* 4 visits"),
-        ({"rates": 0.0}, "rates: must be"),
-        ({"contractions": [math.nan] * 30}, "contractions: must be"),
-    ):
-        with pytest.raises(InvalidArgumentError, match=message):
-            final_model_rdp([2.0], **(LAST | fields), sensitivity=0.0)
     with pytest.raises(InvalidArgumentError, match=r"peers: .* got 1"):
         lamri_noise_std(1.0, 1.0, 1e-5, restart=0.1, hops=5, peers=1)
     with pytest.raises(InvalidPrivacyParameterError, match=r"delta: .* got 1\.0"):

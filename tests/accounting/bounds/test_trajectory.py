@@ -7,15 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from oracles import trajectory as oracle
+from rewind_fraction import rewind_fraction_for
 
-from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
-    rewind_fraction_for,
-    rewind_steps_bound,
-    rewind_steps_for,
-    step_contraction,
-    trajectory_sensitivity,
-)
-from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -73,22 +68,18 @@ def test_sensitivity_and_noise_meet_the_oracles(row):
 
 
 @pytest.mark.parametrize(
-    ("regime", "mu", "c", "expected"),
+    ("regime", "mu", "expected"),
     [
-        ("nonconvex", 0.0, 1.1, 0.08267514978),
-        ("convex", 0.0, 1.0, 0.02),
-        ("strongly_convex", 0.5, 0.95, 0.009610040673),
+        ("nonconvex", 0.0, 0.08267514978),
+        ("convex", 0.0, 0.02),
+        ("strongly_convex", 0.5, 0.009610040673),
     ],
 )
-def test_one_formula_serves_all_regimes(regime, mu, c, expected):
+def test_one_formula_serves_all_regimes(regime, mu, expected):
     found = trajectory_sensitivity(
         rewind_steps=10, regime=regime, strong_convexity=mu, **FIRST
     )
     assert found == pytest.approx(expected, rel=1e-9)
-    contraction = step_contraction(
-        learning_rate=0.1, smoothness=1.0, regime=regime, strong_convexity=mu
-    )
-    assert contraction == pytest.approx(c, rel=1e-15)
 
 
 rates = st.floats(1e-3, 0.5)
@@ -251,53 +242,6 @@ def test_a_step_onto_the_minimizer_forgets_the_start():
     assert trajectory_sensitivity(rewind_steps=0, **given_) == pytest.approx(8.0)
 
 
-@pytest.mark.parametrize(
-    ("given_", "std", "epsilon", "delta", "steps", "closed"),
-    [
-        (FIRST, 0.2, 1.0, 1e-5, 17, 16.4319),
-        (SECOND, 0.1, 0.5, 1e-4, 81, 82.148),
-    ],
-)
-def test_the_fewest_steps_meet_the_oracles(given_, std, epsilon, delta, steps, closed):
-    noise = {"noise_std": std, "epsilon": epsilon, "delta": delta}
-    classic = {"calibration": "classic", "reproduce": True}
-    found = rewind_steps_for(bound="published", **noise, **classic, **given_)
-    assert found == steps
-    bound = rewind_steps_bound(**noise, **classic, **given_)
-    assert bound == pytest.approx(closed, rel=1e-5)
-    assert found <= math.ceil(bound) <= given_["steps"]
-
-
-@given(
-    std=st.floats(1e-3, 10.0),
-    epsilon=st.floats(0.05, 20.0),
-    regime=st.sampled_from(["nonconvex", "convex"]),
-)
-def test_one_step_less_would_not_do(std, epsilon, regime):
-    noise = {"noise_std": std, "epsilon": epsilon, "delta": 1e-5}
-    found = rewind_steps_for(regime=regime, **noise, **SECOND)
-
-    def reached(rewind):
-        shift = trajectory_sensitivity(rewind_steps=rewind, regime=regime, **SECOND)
-        return gaussian_epsilon(shift / std, 1e-5)
-
-    assert reached(found) <= epsilon
-    assert found == 0 or reached(found - 1) > epsilon * (1 - 1e-9)
-    if regime == "nonconvex":
-        closed = rewind_steps_bound(**noise, **SECOND)
-        assert found <= math.ceil(closed)
-
-
-def test_the_closed_form_survives_what_does_not_fit_a_float():
-    long = SECOND | {"steps": 100_000, "learning_rate": 1.0}
-    noise = {"noise_std": 0.1, "epsilon": 1.0, "delta": 1e-5}
-    assert rewind_steps_for(**noise, **long) == 100_000
-    assert 99_000 < rewind_steps_bound(**noise, **long) <= 100_000
-    much = noise | {"noise_std": 1e9}
-    assert rewind_steps_bound(**much, **SECOND) == 0
-    assert rewind_steps_for(**much, **SECOND) == 0
-
-
 @pytest.mark.parametrize("seed", range(50))
 def test_gossip_of_all_peers_together_stays_below_the_bound_of_one_owner(seed):
     """Stacked over peers the bound holds with the owner's own number of rows."""
@@ -375,13 +319,14 @@ def test_the_share_to_rewind_has_its_limits():
 
 
 def test_step_sizes_outside_the_regime_are_refused():
-    large = {"learning_rate": 2.0, "smoothness": 1.0}
-    assert step_contraction(regime="convex", **large) == 1
+    def sensitivity(regime, rate):
+        descent = FIRST | {"learning_rate": rate, "strong_convexity": 0.1}
+        return trajectory_sensitivity(rewind_steps=1, regime=regime, **descent)
+
+    assert math.isfinite(sensitivity("convex", 2.0))
     for regime, rate in (("convex", 2.1), ("strongly_convex", 2.0)):
         with pytest.raises(SensitivityUnprovenError, match=rf"got {rate}"):
-            step_contraction(
-                learning_rate=rate, smoothness=1.0, regime=regime, strong_convexity=0.1
-            )
+            sensitivity(regime, rate)
     with pytest.raises(SensitivityUnprovenError, match="got 'published'"):
         trajectory_sensitivity(
             rewind_steps=1, regime="convex", bound="published", **FIRST

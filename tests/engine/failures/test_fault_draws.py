@@ -112,7 +112,6 @@ def test_stragglers_finish_in_a_floor_pattern():
     works = np.array([found.at(t).works for t in range(31)])
     slow = np.flatnonzero(~works.all(axis=0))
     assert len(slow) == 2
-    assert slow.tolist() == found.stragglers.tolist()
     for rounds in range(32):
         done = works[:rounds].sum(axis=0)
         assert (done[slow] == rounds // 3).all()
@@ -122,7 +121,7 @@ def test_stragglers_finish_in_a_floor_pattern():
 
 def test_stragglers_that_are_waited_for_miss_nothing():
     found = draws(Straggler(share=0.5, slowdown=3, policy="wait"))
-    assert len(found.stragglers) == 4
+    assert (found.slowness > 1).sum() == 4
     assert all(found.at(t).works.all() for t in range(9))
 
 

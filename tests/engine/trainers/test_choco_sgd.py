@@ -68,7 +68,7 @@ def test_stragglers_go_on_gossiping_and_a_liar_flips_its_compressed_messages():
     run = trained(TOP, SLOW, SignFlip(peers=(5,)))
 
     def slowly(i, x, t):
-        return x if i in run.faults().stragglers and (t + 1) % 3 else step(i, x, t)
+        return step(i, x, t) if run.faults().at(t).works[i] else x
 
     assert_close(run, choco(first(run), W, slowly, largest(3), 0.4, 8, flips=(5,)))
 

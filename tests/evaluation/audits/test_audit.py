@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from networks import full_batch, l6_data, logistic4
+from noise_audit import audit_noise_std
 from scipy.stats import norm
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
@@ -22,7 +23,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
     audit_epsilon,
-    audit_noise_std,
     expected_epsilon_lower_bound,
     one_run_audit,
 )

@@ -6,11 +6,12 @@ Each holds at confidence 0.999, and refutes both of its controls.
 from dataclasses import replace
 
 import pytest
+from noise_audit import audit_noise_std
 from worlds import BOUND, REQUEST, trained
 
 from dfl_unlearn import NewtonFisher, simulate
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.audit import audit_epsilon, audit_noise_std
+from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols import noisy_fine_tune

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from noise_audit import audit_noise_std
 
 from dfl_unlearn import (
     AtPeer,
@@ -27,7 +28,6 @@ from dfl_unlearn.accounting.certificate import certify
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.audit import audit_noise_std
 from dfl_unlearn.unlearning.contracts import unlearners
 
 REQUEST = ForgetRequest.samples(0, [0])

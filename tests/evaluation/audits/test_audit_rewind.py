@@ -9,17 +9,14 @@ from dataclasses import replace
 import pytest
 import torch
 from networks import opposed_run
+from noise_audit import audit_noise_std
 
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.audit import (
-    audit_epsilon,
-    audit_noise_std,
-    one_run_audit,
-)
+from dfl_unlearn.evaluation.audits.audit import audit_epsilon, one_run_audit
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,

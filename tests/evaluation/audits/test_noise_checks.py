@@ -2,14 +2,13 @@ import math
 
 import numpy as np
 import pytest
+from noise_audit import chance_correlation_threshold, largest_correlation
 
 from dfl_unlearn.errors import InvalidArgumentError, NumericalError
 from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     TOLERANCE,
-    chance_correlation_threshold,
     degrees_of_freedom,
-    largest_correlation,
     measured_std,
 )
 

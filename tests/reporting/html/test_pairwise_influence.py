@@ -3,6 +3,7 @@ import html
 import numpy as np
 import pytest
 from networks import blobs
+from oracles.gossip import influence_matrix
 from results.handmade import made_run
 
 from dfl_unlearn.engine.config import SimulationConfig
@@ -22,7 +23,7 @@ from dfl_unlearn.tracing.exact_influence import (
     mixing_of,
     track_influence,
 )
-from dfl_unlearn.tracing.influence_trace import influence_matrix, mixing_power
+from dfl_unlearn.tracing.influence_trace import mixing_power
 
 
 def test_by_mixing_alone_each_source_is_its_own_mixing_power():
@@ -35,7 +36,7 @@ def test_by_mixing_alone_each_source_is_its_own_mixing_power():
         shares = trace.shares()[rounds - 1]
         np.testing.assert_allclose(pairs.shares[:, source], shares, rtol=1e-12)
         np.testing.assert_array_equal(pairs.arrival[source], np.maximum(trace.hops, 1))
-    held = influence_matrix(run.topology, 30)
+    held = influence_matrix(run.topology.weights, 30)
     np.testing.assert_allclose(pairs.shares[-1].T, held, rtol=1e-9)
 
 

@@ -7,14 +7,18 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from dfl_unlearn import animate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, StoreWriteError
 from dfl_unlearn.reporting.plots import influence_animation
 from dfl_unlearn.reporting.plots._style import INFLUENCE
 from dfl_unlearn.reporting.plots.influence import trace_title
-from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
 from dfl_unlearn.reporting.plots.paper import video
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
+
+
+def placed(topology, trace):
+    return replace(trace, topology=topology)
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +42,7 @@ def opened(path):
 
 @pytest.mark.long
 def test_every_frame_has_its_time_and_the_sum_is_what_was_asked(ring, tmp_path):
-    path = write_influence_gif(*ring, tmp_path / "new" / "a.gif", frames=9, seconds=2.5)
+    path = animate(placed(*ring), tmp_path / "new" / "a.gif", frames=9, seconds=2.5)
     times, frames = opened(path)
     assert path == tmp_path / "new" / "a.gif"
     assert sum(times) == 2500
@@ -52,18 +56,18 @@ def test_every_frame_has_its_time_and_the_sum_is_what_was_asked(ring, tmp_path):
 @pytest.mark.long
 def test_equal_input_gives_equal_bytes_and_other_input_does_not(ring, tmp_path):
     def made(name, **fields):
-        path = write_influence_gif(*ring, tmp_path / name, frames=3, **fields)
+        path = animate(placed(*ring), tmp_path / name, frames=3, **fields)
         return path.read_bytes()
 
     assert made("a.gif") == made("b.gif")
     assert made("a.gif") != made("c.gif", title="another")
-    write_influence_gif(*ring, tmp_path / "a.gif", rounds=[1, 2])
+    animate(placed(*ring), tmp_path / "a.gif", rounds=[1, 2])
     assert len(opened(tmp_path / "a.gif")[1]) == 2  # replaced
 
 
 def test_the_frame_of_a_round_is_the_same_whatever_the_others_are(ring, tmp_path):
-    a = write_influence_gif(*ring, tmp_path / "a.gif", rounds=[1, 7, 60])
-    b = write_influence_gif(*ring, tmp_path / "b.gif", rounds=np.array([2, 7, 8, 60]))
+    a = animate(placed(*ring), tmp_path / "a.gif", rounds=[1, 7, 60])
+    b = animate(placed(*ring), tmp_path / "b.gif", rounds=np.array([2, 7, 8, 60]))
     np.testing.assert_array_equal(opened(a)[1][1], opened(b)[1][1])
 
 
@@ -81,7 +85,7 @@ def test_a_peer_has_the_colour_of_its_share_and_white_before_it_is_reached(
 
     monkeypatch.setattr(influence_animation, "draw_topology_with_influence", watch)
     topology, trace = ring
-    path = write_influence_gif(topology, trace, tmp_path / "a.gif", rounds=[2, 60])
+    path = animate(placed(topology, trace), tmp_path / "a.gif", rounds=[2, 60])
     frames = opened(path)[1]
     places = influence_animation.node_positions(topology, 3)
     norm = influence_animation.log_influence_colour_scale(8)
@@ -135,7 +139,7 @@ def test_colours_are_found_exactly():
 
 
 def test_a_hostile_title_is_drawn_as_it_is_written(ring, tmp_path, drawn_texts):
-    write_influence_gif(*ring, tmp_path / "a.gif", frames=2, title="$\\frac{$ \x1b[31m")
+    animate(placed(*ring), tmp_path / "a.gif", frames=2, title="$\\frac{$ \x1b[31m")
     (title,) = {text for text in drawn_texts if "frac{" in text}
     assert title.startswith("$\\frac{$")
     assert "\x1b" not in title
@@ -145,7 +149,7 @@ def test_a_hostile_title_is_drawn_as_it_is_written(ring, tmp_path, drawn_texts):
 def test_a_network_without_influence_is_white(ring, tmp_path):
     topology, trace = ring
     still = replace(trace, norms=0 * trace.norms)
-    assert len(opened(write_influence_gif(topology, still, tmp_path / "a.gif"))[1]) > 1
+    assert len(opened(animate(placed(topology, still), tmp_path / "a.gif"))[1]) > 1
 
 
 @pytest.mark.parametrize(
@@ -153,8 +157,6 @@ def test_a_network_without_influence_is_white(ring, tmp_path):
     [
         ({"path": "a.png"}, InvalidArgumentError, r"path: must end in \.gif.*a\.png"),
         ({"path": 3}, InvalidTypeError, "path: must be a str or Path"),
-        ({"topology": "ring"}, InvalidTypeError, "topology: must be a Topology"),
-        ({"trace": None}, InvalidTypeError, "trace: must be a InfluenceTrace"),
         ({"frames": 1}, InvalidArgumentError, "frames: .*>= 2.*got 1"),
         ({"frames": 501}, InvalidArgumentError, "frames: .*<= 500.*got 501"),
         ({"frames": 2.0}, InvalidTypeError, r"frames: .*got 2\.0"),
@@ -171,22 +173,21 @@ def test_a_network_without_influence_is_white(ring, tmp_path):
     ],
 )
 def test_bad_input_is_refused_by_name(ring, tmp_path, fields, error, message):
-    given = {"topology": ring[0], "trace": ring[1], "path": tmp_path / "a.gif"}
     with pytest.raises(error, match=message):
-        write_influence_gif(**{**given, **fields})
+        animate(placed(*ring), **{"path": tmp_path / "a.gif", **fields})
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_trace_of_another_network_is_refused(ring, tmp_path):
     other = mixing_power(load_topology("ring", n=5), 0, 4)
     with pytest.raises(InvalidArgumentError, match=r"trace: .*8 peers, .*\(4, 5\)"):
-        write_influence_gif(ring[0], other, tmp_path / "a.gif")
+        animate(placed(ring[0], other), tmp_path / "a.gif")
 
 
 def test_a_place_that_cannot_be_written_is_named(ring, tmp_path):
     (tmp_path / "file").write_text("x")
     with pytest.raises(StoreWriteError, match="must be writable"):
-        write_influence_gif(*ring, tmp_path / "file" / "a.gif", frames=2)
+        animate(placed(*ring), tmp_path / "file" / "a.gif", frames=2)
 
 
 @pytest.mark.long
@@ -194,7 +195,7 @@ def test_a_place_that_cannot_be_written_is_named(ring, tmp_path):
 def test_networks_of_any_size_stay_small_files(family, n, tmp_path):
     topology = load_topology(family, n=n)
     trace = mixing_power(topology, 0, 200)
-    path = write_influence_gif(topology, trace, tmp_path / "a.gif")
+    path = animate(placed(topology, trace), tmp_path / "a.gif")
     assert path.stat().st_size < 1.5e6
 
 

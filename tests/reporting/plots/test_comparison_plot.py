@@ -3,11 +3,12 @@
 from itertools import pairwise
 
 import pytest
-from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
-from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 from matplotlib.text import Text
+from method_comparison import compare
+from method_comparison_figure import gap_against_cost
+from method_comparison_rows import MINIMUM, Line
 
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import STYLE

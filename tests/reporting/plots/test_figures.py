@@ -1,5 +1,6 @@
 import itertools
 from dataclasses import replace
+from typing import get_args
 
 import networkx as nx
 import numpy as np
@@ -8,6 +9,7 @@ from results.handmade import made_outcome, made_run, three_outcomes
 
 from dfl_unlearn import Topology
 from dfl_unlearn._core.stats import format_bytes, format_count
+from dfl_unlearn.accounting.certificate import Status
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
@@ -20,7 +22,6 @@ from dfl_unlearn.reporting.plots import draw, save_figures
 from dfl_unlearn.reporting.plots._style import (
     CURVES,
     INFLUENCE,
-    STATUS,
     escape_label,
     separate_labels,
 )
@@ -121,7 +122,7 @@ def test_a_hostile_name_is_drawn_as_it_is_written(drawn_texts):
 def test_a_heuristic_result_never_looks_like_a_certified_one():
     bars = {
         status: method_bar("#0072b2", GuaranteeStatement.of_status(status))
-        for status in STATUS
+        for status in get_args(Status)
     }
     assert bars["heuristic"]["hatch"]
     assert not bars["certified"]["hatch"]
@@ -136,7 +137,7 @@ def test_a_heuristic_result_never_looks_like_a_certified_one():
 def test_the_heuristic_bar_is_hatched_and_named(view):
     figure = draw("methods", view)
     hatched = [p for axes in figure.axes for p in axes.patches if p.get_hatch()]
-    assert {p.get_hatch() for p in hatched} == {STATUS["heuristic"]["hatch"]}
+    assert {p.get_hatch() for p in hatched} == {"////"}
     assert {"certified", "heuristic", "no certificate"} <= set(texts(figure))
 
 

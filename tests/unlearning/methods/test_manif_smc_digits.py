@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
+from wrong_labels import mislabelled
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.data.poisoning import mislabelled
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import MissingDataError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from dilution_trace import follow_correction
 from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
@@ -17,7 +18,6 @@ from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.correction_dilution import (
     dilution_weights,
-    follow_correction,
     gossip_once,
     mean_losses,
 )

@@ -66,8 +66,7 @@ def check_run_request_and_budget(
         raise UnsupportedRequestError(
             "convex_head: must be False unless a linear model was trained on "
             "features of a frozen extractor, got True for data "
-            f"{run.data.name!r}; make them with data.features.frozen_features or "
-            "random_features"
+            f"{run.data.name!r}; make them with data.with_features(...)"
         )
     multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
     variant.check(run, request)

@@ -6,15 +6,8 @@ from dataclasses import fields, replace
 
 import numpy as np
 import pytest
-from dfl_unlearn.evaluation.method_comparison import (
-    FOUR,
-    MINIMUM,
-    Line,
-    compare,
-    measure,
-    read_lines,
-    write_lines,
-)
+from method_comparison import compare
+from method_comparison_rows import FOUR, MINIMUM, Line, measure, read_lines, write_lines
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
