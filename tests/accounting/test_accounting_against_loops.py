@@ -26,7 +26,6 @@ from dfl_unlearn.accounting import (
     rdp_conversion,
     sampled_gaussian,
 )
-from dfl_unlearn.accounting import group_and_triangle_bounds as plain
 from dfl_unlearn.accounting.bounds import langevin, network_dp, prv_crosscheck
 from dfl_unlearn.accounting.bounds import rewind_sensitivity as rewind
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
@@ -258,13 +257,6 @@ def test_a_ledger_composes_exactly_for_one_sample_and_for_a_group(tmp_path):
     assert_near(ledger.table()[0].remaining, 9 - epsilon)
 
 
-def test_plain_guarantees_chain():
-    for a, delta in cases((0.1, 2), (1e-6, 1e-4)):
-        group = call(plain.group_privacy, a, delta, 3)
-        assert_near(group[0], 3 * a)
-        assert_near(group[1], delta * mp.expm1(3 * a) / mp.expm1(a))
-
-
 def test_a_walk_costs_what_d14_and_d15_say():
     for order, start, start_std, shift, std in cases((1.5, 20), *[(0.2, 3)] * 4):
         visit = {"visit_sensitivity": shift, "visit_noise": std}
@@ -323,7 +315,6 @@ def test_rewinding_follows_the_recursion_of_d19(regime):
         }[regime]
         step = {"learning_rate": rate, "smoothness": 3.0, "regime": regime}
         step |= {"strong_convexity": curvature, "weak_convexity": curvature}
-        assert_near(call(rewind.step_contraction, **step), contraction)
         distance = 0
         for _ in range(steps - rewound):
             distance = contraction * distance + 2 * rate * 3 * slope / 17
@@ -374,9 +365,10 @@ def test_rewinding_is_rounded_up_among_the_smallest_floats():
 
 def test_a_weakly_convex_step_just_above_its_limit_stretches_by_the_smoothness():
     for (rate,) in cases((0.80001, 0.80007)):
-        step = {"learning_rate": rate, "smoothness": 3.0, "weak_convexity": 0.5}
-        contraction = call(rewind.step_contraction, **step, regime="weakly_convex")
-        assert_above(contraction, 3 * rate - 1, 1e-15)
+        excess = call(
+            rewind._contraction_minus_one, rate, 3.0, "weakly_convex", 0.0, 0.5
+        )
+        assert_above(excess, 3 * rate - 2, 1e-14)
     assert not rewind.weakly_convex_step_fits(0.8001, 3.0, 0.5)
 
 

@@ -27,8 +27,6 @@ ENTRANCES = [
     ("transformers", lambda: load_visual_network(SPEC)),
     ("peft", lambda: LoraModel(nn.Linear(2, 2), None)),
     ("rouge_score", lambda: metrics.rouge_l("one", "two")),
-    ("rouge_score", lambda: metrics.scores(None, None, [])),
-    ("rouge_score", lambda: metrics.verbatim_memory(None, None, [])),
 ]
 
 

@@ -5,6 +5,7 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
+from lm_scores import scores
 from small_language import TEXTS
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
@@ -80,7 +81,7 @@ def test_answers_end_where_the_model_ends_them(known):
     answers = [text.answer for text in ASKED]
     assert model.generate(params, ASKED) == answers
     assert [model.generate(params, [text])[0] for text in ASKED] == answers
-    assert metrics.scores(model, params, ASKED).rouge.tolist() == [1, 1, 1]
+    assert scores(model, params, ASKED).rouge.tolist() == [1, 1, 1]
 
 
 def test_an_answer_ends_although_the_network_names_another_end(known):
