@@ -43,6 +43,7 @@ def retrained_networks(run: TrainedRun, count: int, seed: int) -> list[TrainedRu
 def processed_network(run: TrainedRun, protocol: object) -> TrainedRun:
     """Apply a protocol with an empty forget set; see ``Forgotten.processed``."""
     if isinstance(protocol, FineTune):
+        assert protocol.rounds is not None  # the outcome has chosen them
         return _trained_further(run, protocol.rounds, protocol.learning_rate)
     if isinstance(protocol, FastRetrain | NewtonFisher):
         return _solved(run, protocol)

@@ -55,6 +55,7 @@ from dfl_unlearn.graph.network_references import processed_network, retrained_ne
 from dfl_unlearn.graph.training import TrainedGraph, train
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.unlearning.chosen_options import with_options
 from dfl_unlearn.unlearning.contracts import LocalOutcome, Outcome
 
 Label = Literal["forgotten", "partial", "residual", "diverged", "inconclusive"]
@@ -550,8 +551,9 @@ def _at_one_peer(
                 "references: must be trained on the graph after this request, got "
                 "another graph; use retrained(outcome)"
             )
+    protocol = with_options(outcome.protocol, outcome.chosen)
     before, *others = (
-        gnn_at(processed_network(each, outcome.protocol), index)
+        gnn_at(processed_network(each, protocol), index)
         for each in (outcome.run, *references)
     )
     result = LocalOutcome(

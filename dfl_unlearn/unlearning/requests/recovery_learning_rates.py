@@ -1,5 +1,6 @@
 """Learning rates of the training rounds that follow a request."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
@@ -8,10 +9,11 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.topology.spectrum import mixing_rounds_from_rate
 
 Rate = float | Literal["restart", "last"]
 
-_COOL_DOWN = 5  # the last 1 / _COOL_DOWN of the rounds decays a restarted rate
+_MIXED = 0.05  # the share of the peers' disagreement that is left after the mixing time
 
 
 def check_learning_rate(rate: Rate, config: SimulationConfig | None = None) -> None:
@@ -30,20 +32,12 @@ def check_learning_rate(rate: Rate, config: SimulationConfig | None = None) -> N
 
 def with_learning_rate(run: TrainedRun, rounds: int, rate: Rate) -> TrainedRun:
     """Return the run with the rates of its next rounds; see ``FineTune``."""
-    local, trained = run.config.local, run.config.rounds
     if not isinstance(rate, str):
         return _with_per_round_learning_rates(run, [rate] * rounds)
-    if rate == "last" or local.rates == "constant":
+    if rate == "last" or run.config.local.rates == "constant":
         return run
-    if rounds >= trained - local.warmup:
-        return restart_lr_schedule(run, rounds)
-    last = rounds // _COOL_DOWN
-    turn = local.warmup + rounds - last
-    rest = (turn + (k + 1) * (trained - 1 - turn) // last for k in range(last))
-    repeated = (*range(local.warmup, turn), *rest)
-    return _with_per_round_learning_rates(
-        run, [local.rate(t, trained) for t in repeated]
-    )
+    rates = _damped_for_consensus(run, _whole_decay(run.config, rounds))
+    return _with_per_round_learning_rates(run, rates)
 
 
 def restart_lr_schedule(run: TrainedRun, rounds: int) -> TrainedRun:
@@ -52,14 +46,37 @@ def restart_lr_schedule(run: TrainedRun, rounds: int) -> TrainedRun:
     A rate that has decayed to nearly 0 would change nothing in a few rounds, and the
     initial rate alone keeps peers with non-IID data apart. Warm-up is not repeated.
     """
-    local, trained = run.config.local, run.config.rounds
-    if local.rates == "constant" or rounds == 0:
+    if run.config.local.rates == "constant" or rounds == 0:
         return run
+    return _with_per_round_learning_rates(run, _whole_decay(run.config, rounds))
+
+
+def _whole_decay(config: SimulationConfig, rounds: int) -> list[float]:
+    """Return training's rates after the warm-up, spread evenly over ``rounds``."""
+    local, trained = config.local, config.rounds
     decay = max(trained - local.warmup, 0)
-    rates = [
+    return [
         local.rate(local.warmup + k * decay // rounds, trained) for k in range(rounds)
     ]
-    return _with_per_round_learning_rates(run, rates)
+
+
+def _damped_for_consensus(run: TrainedRun, rates: Sequence[float]) -> list[float]:
+    """Move rates towards training's last one where few rounds of gossip follow them.
+
+    On non-IID data a step drives the peers apart in proportion to its rate, and gossip
+    takes the graph's mixing time to undo that. A shortened decay lacks that time, so a
+    rate with ``left`` rounds after it keeps only the share (1 - exp(-left / mixing))^2
+    of its excess over the last rate. The mixing time is capped at the number of rounds,
+    so that the first steps are large enough to forget even on a long ring.
+    """
+    rounds, slem = len(rates), run.topology.slem
+    mixes_in_time = slem**rounds <= _MIXED
+    mixing = mixing_rounds_from_rate(slem, _MIXED) if mixes_in_time else rounds
+    last = run.config.local.rate(run.config.rounds - 1, run.config.rounds)
+    return [
+        last + (rate - last) * math.expm1(-left / mixing) ** 2
+        for rate, left in zip(rates, reversed(range(rounds)), strict=True)
+    ]
 
 
 def _with_per_round_learning_rates(
