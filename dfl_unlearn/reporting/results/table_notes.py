@@ -39,6 +39,7 @@ from dfl_unlearn.reporting.results.trial import Trial, Worlds
 from dfl_unlearn.simulation.training.learning_check import NOT_LEARNED
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
+    FROM_OWNERS,
     PLANTED_WORD,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import ROUTE_NOTE
@@ -49,7 +50,7 @@ from dfl_unlearn.unlearning.summary.forgetting_note import (
     forgetting_note,
 )
 
-TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE, PLANTED_WORD)
+TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE, PLANTED_WORD, FROM_OWNERS)
 """The kinds among ``Outcome.notes`` that stand below a table."""
 PREPARATION = "preparation"
 _REFUTED = "refuted"
@@ -177,7 +178,7 @@ def _notes_of_trial(trial: Trial) -> Iterator[Note]:
     for note in attempt.notes:
         if note.kind in TABLE_NOTES:
             subject = method if note.kind == LOST_ACCURACY else f"{method}:"
-            yield Note(f"{subject} {note}.", note.kind)
+            yield Note(f"{subject} {note.removesuffix('.')}.", note.kind)
     yield from attempt.remarks
     if attempt.preparation:
         spent = cost_scores(attempt.preparation).values()

@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 import torch
 from alternating_tasks import loop, losses, same, task_of
@@ -5,6 +7,7 @@ from alternating_tasks import loop, losses, same, task_of
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.random_label import RandomLabel, random_labels
+from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -61,3 +64,11 @@ def test_the_labels_of_what_goes_are_not_looked_at():
 def test_an_unknown_schedule_is_refused(schedule):
     with pytest.raises(ValueError, match="lr_schedule: must be one of constant, cosi"):
         RandomLabel(lr_schedule=schedule)
+
+
+@pytest.mark.parametrize(("size", "steps"), [(1, (2, 2)), (None, (1, 3))])
+def test_a_limit_on_steps_is_shared_by_both_passes(size, steps):
+    method = RandomLabel(batch_size=1, forget_batch_size=size)
+    limited = replace(task_of(method), budget=Budget(max_steps=4))
+    cost = method.unlearn(limited, RngTree(5)).cost
+    assert (cost.steps_forget, cost.steps_retain) == steps

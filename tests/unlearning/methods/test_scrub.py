@@ -9,6 +9,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestErr
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.scrub import Scrub, mean_kl
+from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -164,3 +165,11 @@ def test_only_rewinding_looks_at_forgotten_labels_and_only_for_samples():
 def test_fields_that_mean_nothing_are_refused(field, value):
     with pytest.raises(InvalidHyperparameterError, match=f"{field}: .*got {value}"):
         Scrub(**{field: value})
+
+
+def test_a_limit_on_steps_shortens_every_pass_and_keeps_the_epochs():
+    method = Scrub(epochs=3, batch_size=1)
+    limited = replace(task_of(method), budget=Budget(max_steps=9))
+    outcome = method.unlearn(limited, RngTree(5))
+    assert (outcome.cost.steps_forget, outcome.cost.steps_retain) == (3, 6)
+    assert (outcome.trace["forget_loss"][1:] < -1e-9).all()

@@ -30,7 +30,6 @@ from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.methods.sisa import Sisa
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import Reentry
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import GOSSIP, AtPeer
@@ -676,6 +675,3 @@ def test_a_broken_claim_still_says_what_the_method_said_of_itself():
     request = ForgetRequest.samples(peer=0, indices=[0, 1])
     kept = unlearn(run, request, AtPeer(method=R2d(epsilon=1.0))).certificate
     assert any("secret state" in line for line in kept.exposure)
-    ensemble = unlearn(run, request, AtPeer(method=Sisa(shards=2, slices=1)))
-    assert ensemble.certificate.status == "heuristic"
-    assert ensemble.certificate.covers != ("all",)

@@ -17,6 +17,7 @@ from dfl_unlearn import (
     Trigger,
     backdoored,
     cli,
+    compare,
     protocols,
     simulate,
     unlearn,
@@ -35,7 +36,11 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_not
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
-from dfl_unlearn.unlearning.single_model.interface import methods, takes_rows
+from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
+    FROM_OWNERS,
+)
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods, takes_rows
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 SAMPLES = ForgetRequest.samples(1, [0, 3, 5])
 SCALE = SearchScale(rounds=100, batches=400, learning_rate=0.1, max_cost=0.5)
@@ -64,11 +69,51 @@ def test_every_peer_adds_the_mean_change_weighted_by_forget_set(run, asked, mess
 def test_the_repair_is_fine_tuning_for_a_tenth_of_the_rounds(run):
     local = replace(run.config.local, momentum=0.0)  # which only the method resets
     run = simulate("path", run.data, "mlp", replace(run.config, local=local))
-    repaired, tuned = (
-        unlearn(run, SAMPLES, p) for p in ("original", FineTune(rounds=2))
-    )
+    no_steps = AtPeer.for_network("salun", budget=Budget(max_steps=0))
+    repaired, tuned = (unlearn(run, SAMPLES, p) for p in (no_steps, FineTune(rounds=2)))
     assert repaired.state.params.equal(tuned.state.params)
     assert repaired.cost.sample_gradients == tuned.cost.sample_gradients
+
+
+@pytest.mark.parametrize("asked", [SAMPLES, ForgetRequest.class_(5)])
+def test_the_control_changes_nothing(run, asked):
+    outcome = unlearn(run, asked, "original")
+    assert outcome.state.params.equal(run.state.params)
+    assert outcome.cost.sample_gradients == outcome.cost.messages == 0
+
+
+@pytest.mark.parametrize(
+    "protocol",
+    ["sisa", AtPeer(method="sisa"), AtPeer(reentry="all", counterpart="sisa")],
+)
+def test_several_peers_refuse_sisa(run, protocol):
+    with pytest.raises(UnsupportedRequestError, match="sisa, which trains a new"):
+        unlearn(run, SAMPLES, protocol)
+
+
+def test_a_single_model_trains_every_stage_of_sisa():
+    run = simulate("single", PeerData.load("digits", peers=1), "logistic", rounds=2)
+    protocol = AtPeer.for_network("sisa", recipe=TrainingRecipe(epochs=2))
+    outcome = unlearn(run, ForgetRequest.samples(0, [1]), protocol)
+    assert outcome.info["stages_trained"] == outcome.info["stages"] == 16
+
+
+def test_ssd_dampens_weights_of_an_owner_that_forgets_half_of_its_samples(run):
+    half = ForgetRequest.samples(1, fraction=0.5)
+    assert unlearn(run, half, "ssd").info["dampened_share"] > 0
+
+
+def test_the_notes_of_all_owners_reach_the_outcome_and_the_table(run):
+    asked = run.resolved(ForgetRequest.class_(5))
+    ratios = run.data.retained / run.data.count_by_peer(asked.mask(run.data))
+    alpha = float(sorted(ratios)[1])  # too large for exactly two owners
+    result = compare(
+        run, asked, AtPeer.for_network("ssd", alpha=alpha), reference=False
+    )
+    for notes in result["ssd"].notes, result.notes:
+        (note,) = (x for x in notes if getattr(x, "kind", "") == FROM_OWNERS)
+        named = [f"at peer {peer}," in note for peer in range(4)]
+        assert named == (ratios <= alpha).tolist()
 
 
 @pytest.mark.long
@@ -88,7 +133,7 @@ def test_the_names_remove_a_backdoor_from_the_network():
         share(run.state, triggered, 0) / 2,
         (data.test.inputs, data.test.labels),
     )
-    assert share(unlearn(run, asked, "original").state, triggered, 0) > half
+    assert share(unlearn(run, asked, FineTune(rounds=20)).state, triggered, 0) > half
     for name in (
         *("dual-optim", "manif-smc", "r2d", "salun", "random-label", "scrub"),
         *("sfron", "neg-grad-plus", "gradient-ascent", "manif-centroid"),

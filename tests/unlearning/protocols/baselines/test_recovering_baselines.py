@@ -145,6 +145,23 @@ def test_fed_osd_recovers_without_moving_along_its_displacement():
     assert abs(float(away[0] @ (end - start))) < 1e-12
 
 
+def test_fed_osd_keeps_its_displacement_on_a_ring():
+    run = trained("ring")
+    start, end = (
+        unlearn(run, GOES, FedOsd(rounds=2, recovery_rounds=k)).state.mean()
+        for k in (0, 30)
+    )
+    away = start - run.state.mean()
+    assert (end - start).norm() > 0.1 * away.norm() > 0
+    assert abs(float(away @ (end - start))) < 1e-12
+
+
+def test_fed_recovery_recovers_for_a_fifth_of_training():
+    run = trained("ring")
+    outcome = unlearn(run, GOES, "fed-recovery")
+    assert outcome.cost.rounds == -(-run.config.rounds // 5) != 5
+
+
 def test_the_teacher_has_the_known_probabilities():
     found = teacher(vector(3, 1, 0)[None], torch.tensor([0]))[0]
     assert_close(found, vector(0.211942, 0.576117, 0.211942), 1e-6)
