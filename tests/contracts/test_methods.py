@@ -266,6 +266,10 @@ def test_in_a_network_a_method_claims_nothing_of_its_own(name):
     request = ForgetRequest.samples(peer=0, indices=[0, 1, 2])
     if kind_of(name) == "class":
         request = ForgetRequest.class_(1, peers=[0])
+    if hasattr(methods.get(name), "refuses_networks"):
+        with pytest.raises(UnsupportedRequestError, match="must suit a network"):
+            unlearn(network, request, AtPeer(method=name))
+        return
     outcome = unlearn(network, request, AtPeer(method=methods.build(name)))
     changed = (outcome.state.params != network.state.params).any(dim=1)
     assert not changed[1:].any()

@@ -17,7 +17,6 @@ import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.single_model.interface import Budget
-from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 from dfl_unlearn.unlearning.support import support_of
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("short_walks")]
@@ -36,13 +35,12 @@ class Noise(nn.Module):
 
 
 def at_peer(name):
-    options = {"recipe": TrainingRecipe(epochs=2)} if name == "sisa" else {}
-    return dfl.AtPeer(method=dfl.methods.build(name, **options), budget=BUDGET)
+    return dfl.AtPeer(method=name, budget=BUDGET)
 
 
 BUDGET = Budget(max_steps=8)
 ENTRIES = {name: unlearners.build(name) for name in unlearners}
-ENTRIES |= {f"method {name}": at_peer(name) for name in row_methods()}
+ENTRIES |= {f"method {name}": at_peer(name) for name in row_methods() if name != "sisa"}
 ENTRIES |= {
     "method r2d": dfl.AtPeer.for_network("r2d"),
     "method retrain, clipped": at_peer("retrain"),

@@ -60,10 +60,9 @@ ENTRIES |= {
     if takes_rows(methods.get(name))
     and not takes_texts(methods.get(name))
     and getattr(methods.build(name), "claim", None)
+    and not hasattr(methods.get(name), "refuses_networks")
 }
-ENTRIES["at-peer, sisa"] = AtPeer(
-    method=methods.build("sisa", recipe=TrainingRecipe(epochs=4))
-)
+SISA = AtPeer(method=methods.build("sisa", recipe=TrainingRecipe(epochs=4)))
 
 worlds = st.fixed_dictionaries(
     {
@@ -146,6 +145,11 @@ def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
 def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):
     one, other = ({"size": size, "network": network} for size in (0.01, BOUND))
     assert same_but_for_noise(ENTRIES[name], setting, one, other | {"label": 1})
+
+
+def test_sisa_is_exact_for_one_model():
+    one, other = ({"size": size, "network": "single"} for size in (0.01, BOUND))
+    assert same_but_for_noise(SISA, "alone", one, other | {"label": 1})
 
 
 @pytest.mark.matrix(cover=())
