@@ -20,7 +20,10 @@ MODULES = {
     if path != ROOT / "__init__.py"
 }
 
-BASE = {"_core", "errors", "rng", "registry"}  # every package may import these
+# Every package may import these.
+BASE = {"_core", "errors", "rng", "registry", "migrations"}
+# Its steps may import from any package, as long as they form no cycle.
+OPENED = "migrations.opened"
 # Packages and their subpackages, lowest first; each imports only from earlier ones.
 # Modules directly in a package may import from, and be imported by, all its
 # subpackages.
@@ -132,6 +135,10 @@ def imports():
 
 def points_up(module, target):
     """Whether an import goes against the order of packages or of subpackages."""
+    if module.startswith(OPENED):
+        return False
+    if target.startswith(OPENED):
+        return module.split(".")[0] not in ("simulation", "reporting", "experiment")
     (package, folder), (other, other_folder) = (
         f"{name}.".split(".")[:2] for name in (module, target)
     )

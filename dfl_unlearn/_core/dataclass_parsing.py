@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, Union
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn._core.tuning_record import TUNED_ON, TuningRecord, with_tuning
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.registry import Registry
@@ -311,7 +310,7 @@ class _TableParser:
         for key in table:
             if key not in known:
                 names = tuple(filter(readable, settings))
-                hint = _suggest_name(key, names, unlisted=earlier_names(entry))
+                hint = _suggest_name(key, names)
                 self._record_error(_join_key_path(path, key), "unknown key. " + hint)
         read = {}
         for key, setting in settings.items():
@@ -484,14 +483,12 @@ def _describe_value(value: Any) -> str:
     return f"date or time {value}"
 
 
-def _suggest_name(
-    name: str, known: Sequence[str], *, unlisted: Container[str] = ()
-) -> str:
+def _suggest_name(name: str, known: Sequence[str]) -> str:
     near = [each for each in known if each.startswith(f"{name}-")]
     near = near or difflib.get_close_matches(name, known, n=1)
     if near:
         return f"Did you mean {near[0]!r}?"
-    listed = [each for each in known if each not in unlisted]
+    listed = [each for each in known if not each.startswith("_")]
     return f"Known: {', '.join(listed) or 'none'}"
 
 

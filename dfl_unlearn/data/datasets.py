@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import date
 from functools import lru_cache, partial, wraps
 from hashlib import sha256
@@ -65,7 +65,6 @@ class Dataset:
             training set is the source.
         layout: How the inputs of a sample are joined if it has several, else None.
         reduced_from: The former layout of data that were reduced to one input.
-        header_corrected: Whether ``header="widest"`` would read a table differently.
     """
 
     train: TensorBatch
@@ -90,7 +89,6 @@ class Dataset:
     layout: InputLayout | None = None
     reduced_from: InputLayout | None = None
     column_targets: bool = False
-    header_corrected: bool = field(default=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and compute the hash."""
@@ -311,16 +309,6 @@ def with_split_seed(name: str, options: Mapping[str, Any], seed: int) -> dict[st
     if by_id and options.get("split_seed") is None:
         return {**options, "split_seed": seed}
     return dict(options)
-
-
-def with_needed_header(recipe: Mapping[str, Any], dataset: Dataset) -> dict[str, Any]:
-    """Return a table's recipe with ``header`` only if ``widest`` would not do.
-
-    A stored recipe without that option stands for ``widest``.
-    """
-    options = {k: x for k, x in recipe["dataset_options"].items() if k != "header"}
-    needed = {"header": "checked"} if dataset.header_corrected else {}
-    return {**recipe, "dataset_options": options | needed}
 
 
 def recipe_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:

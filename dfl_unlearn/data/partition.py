@@ -18,12 +18,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, PEERS, check_limit
 from dfl_unlearn.data.batch import label_groups
 from dfl_unlearn.data.labels import natural_sort_key
+from dfl_unlearn.data.reading_rules import ListRule
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
@@ -233,14 +233,13 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
 
 
 @partitions.register("lists")
-@for_stored_work("legacy")
-def lists(  # noqa: D417
+def lists(
     labels: Tensor,
     n: int,
     rng: RngTree,
     *,
     lists: Sequence[Sequence[int]] | Mapping[str, Sequence[int]] | Path,
-    legacy: bool = False,
+    _rules: tuple[ListRule, ...] = (),
 ) -> Parts:
     """Explicit partition: list each peer's samples; any others are unused.
 
@@ -258,7 +257,6 @@ def lists(  # noqa: D417
     Raises:
         DataError: If an entry is not a valid sample index.
     """
-    validate.of_type(bool, legacy=legacy)
     plain = _plain_lists(lists)
     parts = list(plain.values() if isinstance(plain, dict) else plain)
     for peer, rows in enumerate(parts):
@@ -268,7 +266,7 @@ def lists(  # noqa: D417
                     f"lists[{peer}]: indices must be in 0..{len(labels) - 1}, got "
                     f"{validate.safe_repr(row)}; the dataset has {len(labels)}"
                 )
-    if legacy:
+    if "sorted-lists" in _rules:
         return _sort_parts(parts)
     return tuple(np.asarray(rows, dtype=np.int64) for rows in parts)
 

@@ -39,7 +39,8 @@ def partition_dataset(
         ids = records.ids[records.train_origin]
         owner = peers * uniform_by_id(ids, records.split_seed, "peer")
         return _grouped(owner.astype(np.int64), peers, names), names, records
-    if partition != "lists" or options.get("legacy") or dataset.owner is not None:
+    is_sorted = "sorted-lists" in options.get("_rules", ())
+    if partition != "lists" or is_sorted or dataset.owner is not None:
         return samples_by_peer(dataset, peers, partition, seed, options), names, records
     if isinstance(options.get("lists"), Mapping):
         names = tuple(options["lists"])

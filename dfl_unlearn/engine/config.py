@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.bfloat16 import Precision
-from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
@@ -281,7 +280,6 @@ class LocalSteps:
         return steps
 
 
-@for_stored_work("legacy_aggregation")
 @dataclass(frozen=True, kw_only=True)
 class SimulationConfig:
     """All settings besides topology, data and model that affect a run's results.
@@ -429,7 +427,6 @@ class SimulationConfig:
     patience: int | None = None
     local_layers: tuple[str, ...] = ()
     evaluate_rows: int | Literal["all"] | None = None
-    legacy_aggregation: bool = field(default=False, compare=False)
 
     def __post_init__(self) -> None:
         """Validate the settings."""
@@ -448,7 +445,6 @@ class SimulationConfig:
         object.__setattr__(self, "faults", as_fault_plan(self.faults))
         validate.of_type(RecordPlan, record=self.record)
         validate.of_type(bool, common_init=self.common_init)
-        validate.of_type(bool, legacy_aggregation=self.legacy_aggregation)
         validate.one_of(("float32", "float64"), dtype=self.dtype)
         validate.one_of(get_args(Precision), precision=self.precision)
         validate.of_type(str, device=self.device)

@@ -30,7 +30,7 @@ from dfl_unlearn.models.as_model import outputs_for_classes, treats_labels_as_cl
 from dfl_unlearn.models.column_targets import with_target_shapes
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
-from dfl_unlearn.models.modules.earlier_rules import follows_present_rules
+from dfl_unlearn.models.modules.rules import rules_of
 from dfl_unlearn.models.multi_input import data_for_model, unpacking
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer
@@ -191,7 +191,7 @@ def _numbered_like_outputs(model: object, data: PeerData) -> PeerData:
         return data
     flat = model if isinstance(model, FlatModel) else None
     module = model if isinstance(model, nn.Module) else next(model.modules())[1]
-    if not follows_present_rules(module):
+    if "renumbered-labels" in rules_of(module):
         return data
     fitted = unpacking(model, data, quiet=True)
     if not (outputs := outputs_for_classes(fitted, data.store.inputs, least)):

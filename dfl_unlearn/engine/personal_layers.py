@@ -37,7 +37,7 @@ def _belongs_to_layer(parameter: str, layer: str) -> bool:
 
 def sent_size(model: FlatModel, config: SimulationConfig) -> int:
     """Return the number of a model's entries that count in a training message."""
-    if config.legacy_aggregation:
+    if "scaled-aggregation" in model.rules:
         return model.size
     personal = unaveraged_layer_slices(model, config)
     return model.size - sum(int(part.stop - part.start) for part in personal)

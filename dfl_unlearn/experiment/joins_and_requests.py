@@ -17,7 +17,7 @@ from dfl_unlearn.engine.input_reconciliation import (
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.simulation.folder.format_version import JOINS
+from dfl_unlearn.simulation.folder.manifest_entries import JOINS
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest
 from dfl_unlearn.simulation.join_or_train_further import (

@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.earlier_options import complete_repr
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -101,7 +100,7 @@ def assign_request_id(trained: "TrainedGraph", request: ForgetRequest) -> Forget
 def describe_method(name: str, method: object, budget: object) -> str:
     """Return a method's name, hyperparameters and budget as one string."""
     fields = asdict(method) if is_dataclass(method) else vars(method)  # type: ignore[arg-type]
-    return _stable_json(name, complete_repr(method), fields, repr(budget))
+    return _stable_json(name, repr(method), fields, repr(budget))
 
 
 def attempt_identity(
@@ -189,7 +188,7 @@ def _request_key(request: ForgetRequest) -> tuple[Any, ...]:
 
 
 def _stable_json(*parts: object) -> str:
-    text = json.dumps(parts, sort_keys=True, default=complete_repr)
+    text = json.dumps(parts, sort_keys=True, default=repr)
     return re.sub(r" at 0x[0-9a-f]+", "", text)
 
 

@@ -10,7 +10,6 @@ from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.language.earlier_adapters import trained_in_0_6
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.rng import RngTree
 
@@ -118,13 +117,28 @@ def has_own_initialization(network: nn.Module) -> bool:
     return any(each.init_lora_weights is not True for each in _lora_configs(network))
 
 
-def trainable_adapter(network: nn.Module, *, as_in_0_6: bool) -> nn.Module:
+def is_named_as_trainable(name: str) -> bool:
+    """Return whether a parameter's name shows that it belongs to an adapter."""
+    return "lora_" in name or "modules_to_save" in name
+
+
+def trains_only_factors(adapted: nn.Module) -> bool:
+    """Return whether exactly the factors A and B train, as their names show."""
+    return all(
+        parameter.requires_grad
+        == ("lora_A" in name or "lora_B" in name)
+        == is_named_as_trainable(name)
+        for name, parameter in adapted.named_parameters()
+    )
+
+
+def trainable_adapter(network: nn.Module, *, by_name: bool) -> nn.Module:
     """Return a network with the same weights, in which all trains that does in peft."""
     shared = {id(p): _frozen_parameter(p) for p in network.parameters()}
     adapted = copy.deepcopy(network, shared)
-    if as_in_0_6 or not adapted_layers(network):
+    if by_name or not adapted_layers(network):
         for name, parameter in adapted.named_parameters():
-            parameter.requires_grad_(trained_in_0_6(name))
+            parameter.requires_grad_(is_named_as_trainable(name))
     elif _is_set_up_for_training(network):
         for parameter in network.parameters():
             shared[id(parameter)].requires_grad_(parameter.requires_grad)

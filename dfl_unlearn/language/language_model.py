@@ -7,8 +7,7 @@ of a text's answer.
 
 import copy
 import json
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, cast, get_args
@@ -35,18 +34,18 @@ from dfl_unlearn.language.adapters import (
     unfreeze_and_merge_residuals,
     with_adapter_merged,
 )
-from dfl_unlearn.language.earlier_inputs import (
-    encoded_or_refusal,
-    encoder_of_0_5,
-    network_of_0_6,
-)
 from dfl_unlearn.language.generation import (
     Continuation,
     generate_greedy,
     prompt_batches,
     warn_of_cut_answers,
 )
-from dfl_unlearn.language.model_loading import LOADED_OTHERWISE_IN_0_6
+from dfl_unlearn.language.input_rules import (
+    encoded_or_refusal,
+    encoder_with_rule,
+    network_on_main_branch,
+)
+from dfl_unlearn.language.model_loading import DIFFERS_FROM_MAIN
 from dfl_unlearn.language.text_loss import TextLossModule, vocabulary_size
 from dfl_unlearn.language.text_records import QAPair, Text
 from dfl_unlearn.language.texts import Encoded, Encoder
@@ -58,6 +57,7 @@ from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
     base_model_assumption,
 )
+from dfl_unlearn.models.modules.rules import Rule
 from dfl_unlearn.rng import RngTree
 
 _GRADIENT_LOGITS = 2**27  # texts x tokens x vocabulary, in one pass with gradients
@@ -120,6 +120,7 @@ class LanguageModel(ModelWithData):
             _identity_loss,
             l2=0.0,
         )
+        self.rules = _rules_of(encoder)
         self._refuse_on_use(refusal)
         self._examine(network)
         warn_of_unused_options(network)
@@ -134,8 +135,8 @@ class LanguageModel(ModelWithData):
 
     def _examine(self, network: nn.Module) -> None:
         """Note where the user's network came from, and whether it is supported."""
-        self._earlier_source = LOADED_OTHERWISE_IN_0_6.get(network)
-        if not self.encoder.follows_earlier_rules:
+        self._source = DIFFERS_FROM_MAIN.get(network)
+        if not self.encoder._rule:
             self._refuse_on_use(virtual_tokens_refusal(network))
 
     def _refuse_on_use(self, refusal: Exception | None) -> None:
@@ -183,49 +184,46 @@ class LanguageModel(ModelWithData):
 
     def prompt_digest(self) -> str | None:
         """Return the SHA-256 of a fixed pair's tokens; None if a run stores none."""
-        if self.encoder.by_hand:
+        if self.encoder._is_manual:
             return None
         return sha256(json.dumps(self.encoder.pair(_CLEARED)).encode()).hexdigest()
 
-    def differs_from_0_6(self) -> bool:
-        """Return whether that version gave the model other prompts or weights."""
-        if self.encoder.follows_earlier_rules:
-            return False
+    def with_rules(self, rules: Collection[Rule]) -> FlatModel:
+        """Return the model of a stored run; see ``language.input_rules``."""
+        model, encoder = self, self.encoder
+        if "manual-inputs" in rules and not encoder._is_manual:
+            model = self._with_encoder(encoder_with_rule(encoder, "manual-inputs"))
+        elif "literal-inputs" in rules and not encoder._rule and self._is_not_literal():
+            model = self._with_encoder(encoder_with_rule(encoder, "literal-inputs"))
+        if "random-start" in rules:
+            model = model._with_random_start()
+        return FlatModel.with_rules(model, {*self.rules, *rules})
+
+    def _is_not_literal(self) -> bool:
+        """Return whether ``literal-inputs`` would give other prompts or weights."""
         is_refused = cast(TextLossModule, self._module).refusal is not None
-        return is_refused or bool(self._earlier_source) or self.encoder.differs_from_0_6
+        return is_refused or bool(self._source) or self.encoder._differs_from_literal
 
-    def with_inputs_of_0_6(self) -> "LanguageModel":
-        """Return the model with the prompts and the adapter that 0.6.0 gave it."""
-        if not self.differs_from_0_6():
-            return self
-        return self._with_earlier_encoder(replace(self.encoder, as_in_0_6=True))
-
-    def with_inputs_of_0_5(self) -> "LanguageModel":
-        """Return the model with the inputs that versions up to 0.5.0 gave it."""
-        if self.encoder.by_hand:
-            return self
-        return self._with_earlier_encoder(encoder_of_0_5(self.encoder))
-
-    def _with_earlier_encoder(self, encoder: Encoder) -> "LanguageModel":
-        """Return the model of the version whose rules the encoder follows."""
-        if (network := self._earlier_network()) is not None:
+    def _with_encoder(self, encoder: Encoder) -> "LanguageModel":
+        """Return the model that follows the rule of this encoder."""
+        if (network := self._literal_network()) is not None:
             return LanguageModel(network, encoder, self.texts, saw=self.saw)
         model = copy.copy(self)
-        model.encoder = encoder
+        model.encoder, model.rules = encoder, self.rules | _rules_of(encoder)
         model._module = copy.copy(self._module)
         vars(model._module).pop("refusal", None)
         return model.on(self.texts)
 
-    def _earlier_network(self) -> nn.Module | None:
-        """Return the network that 0.6.0 loaded from the same source, if it differs."""
-        if self._earlier_source is None:
+    def _literal_network(self) -> nn.Module | None:
+        """Return the network that ``literal-inputs`` loads, if it may differ."""
+        if self._source is None:
             return None
-        network = network_of_0_6(self._earlier_source)
+        network = network_on_main_branch(self._source)
         device = next(self._module.parameters()).device
         return None if network is None else network.to(device)
 
-    def without_stored_start(self) -> FlatModel:
-        """Return the model whose runs begin at ``init``, as all did up to 0.4.0."""
+    def _with_random_start(self) -> "LanguageModel":
+        """Return the model whose runs begin at ``init``."""
         if not self.keeps_start:
             return self
         model = copy.copy(self)
@@ -482,6 +480,10 @@ def _copy_without_dropout(network: nn.Module) -> nn.Module:
                 delattr(part, name)
                 part.register_buffer(name, parameter.detach())
     return found
+
+
+def _rules_of(encoder: Encoder) -> frozenset[Rule]:
+    return frozenset([encoder._rule] if encoder._rule else [])
 
 
 def _identity_loss(outputs: Tensor, labels: Tensor) -> Tensor:

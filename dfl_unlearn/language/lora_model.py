@@ -22,16 +22,15 @@ from dfl_unlearn.language.adapters import (
     layer_scales,
     prepare_for,
     trainable_adapter,
+    trains_only_factors,
     with_new_adapter,
 )
 from dfl_unlearn.language.dependencies import check_installed
-from dfl_unlearn.language.earlier_adapters import trains_only_factors
-from dfl_unlearn.language.earlier_inputs import encoder_of_0_5
+from dfl_unlearn.language.input_rules import encoder_with_rule
 from dfl_unlearn.language.language_model import LanguageModel
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.text_records import Text
 from dfl_unlearn.language.texts import Encoder
-from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.pretraining_assumptions import Saw
 from dfl_unlearn.rng import RngTree
 
@@ -73,7 +72,7 @@ class LoraModel(LanguageModel):
     """
 
     keeps_start = False
-    _corrects_adapter = False  # whether 0.6.0 trained or initialized other parts
+    _has_special_parts = False  # other than plain factors A and B
     _with_trained_adapter: tuple[nn.Module, int, float | None] | None = None
     _with_fresh_adapter: tuple[nn.Module, int, float | None] | None = None
 
@@ -113,47 +112,47 @@ class LoraModel(LanguageModel):
         self.rank = rank
         self.scale = (rank if alpha is None else alpha) / rank
         has_lora = any(hasattr(x, "lora_A") for x in network.modules())
-        is_earlier, refusal = encoder.follows_earlier_rules, None
+        is_literal, refusal = encoder._rule is not None, None
         if has_trained_adapter(network):
             self.keeps_start = True
             self._with_trained_adapter = network, rank, alpha
-            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
-        elif has_lora and not encoder.by_hand:
+            adapted, refusal = self._adopt(network, aggregation, is_literal=is_literal)
+        elif has_lora and not encoder._is_manual:
             self._with_fresh_adapter = network, rank, alpha
-            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
+            adapted, refusal = self._adopt(network, aggregation, is_literal=is_literal)
         else:
-            if not is_earlier:
+            if not is_literal:
                 warn_of_frozen_adapter(network)
             adapted = with_new_adapter(network, rank, alpha, aggregation)
         super().__init__(adapted, encoder, texts, saw=saw)
         self._refuse_on_use(refusal)
         self._examine(network)
-        self._given_values = self.start if self._corrects_adapter else None
+        self._given_values = self.start if self._has_special_parts else None
         self.aggregation = aggregation
         if aggregation not in ("factor", "freeze_a"):
             scale: float | dict[str, float] = self.scale
-            if not (is_earlier or has_only_plain_factors(adapted)):
+            if not (is_literal or has_only_plain_factors(adapted)):
                 scale = layer_scales(self._module)
             self.mix_block = partial(mixed_adapters, self.segments, aggregation, scale)
 
     def _adopt(
-        self, network: nn.Module, aggregation: Aggregation, *, is_earlier: bool
+        self, network: nn.Module, aggregation: Aggregation, *, is_literal: bool
     ) -> tuple[nn.Module, DflUnlearnError | None]:
         """Return the user's adapter ready for training, and any reason to refuse it."""
-        adapted = trainable_adapter(network, as_in_0_6=is_earlier)
+        adapted = trainable_adapter(network, by_name=is_literal)
         for config in adapter_configs(network)[:1]:
             if hasattr(config, "lora_alpha"):
                 self.rank, self.scale = config.r, config.lora_alpha / config.r
         is_fresh = self._with_fresh_adapter is not None
         refusal = None
-        if not is_earlier:
+        if not is_literal:
             refusal = adapter_refusal(adapted, aggregation)
             drawn_otherwise = is_fresh and has_own_initialization(network)
-            is_as_before = refusal is None and trains_only_factors(adapted)
-            self._corrects_adapter = drawn_otherwise or not is_as_before
+            is_ordinary = refusal is None and trains_only_factors(adapted)
+            self._has_special_parts = drawn_otherwise or not is_ordinary
         if is_fresh:  # ``init`` draws plain factors
             is_plain = has_only_plain_factors(network)
-            self.keeps_start = self._corrects_adapter or not is_plain
+            self.keeps_start = self._has_special_parts or not is_plain
         if refusal is None:
             prepare_for(aggregation, adapted, redraw=is_fresh)
         return adapted, refusal
@@ -171,27 +170,26 @@ class LoraModel(LanguageModel):
         drawn = [value for name, value in buffers if fresh and "lora_A" in name]
         return [*super().uncounted_weights(), *drawn]
 
-    def without_stored_start(self) -> FlatModel:
-        """Return the model with a fresh adapter, which replaced any up to 0.4.0."""
+    def _with_random_start(self) -> LanguageModel:
+        """Return the model with a fresh adapter in place of a trained one."""
         if self._with_trained_adapter is None:
-            return super().without_stored_start()
+            return super()._with_random_start()
         network, rank, alpha = self._with_trained_adapter
         fresh = with_new_adapter(network, rank, alpha, "factor")
-        model = self._rebuilt(encoder_of_0_5(self.encoder), fresh, rank, alpha)
-        return model if self.accumulates else model.with_whole_batches()
+        encoder = encoder_with_rule(self.encoder, "manual-inputs")
+        return self._rebuilt(encoder, fresh, rank, alpha)
 
-    def differs_from_0_6(self) -> bool:
-        """Return whether that version gave the model other prompts or weights."""
-        return self._corrects_adapter or super().differs_from_0_6()
+    def _is_not_literal(self) -> bool:
+        return self._has_special_parts or super()._is_not_literal()
 
-    def _with_earlier_encoder(self, encoder: Encoder) -> LanguageModel:
+    def _with_encoder(self, encoder: Encoder) -> LanguageModel:
         given = self._with_trained_adapter or self._with_fresh_adapter
-        is_replaced = encoder.by_hand and self._with_fresh_adapter is not None
-        differs = is_replaced or self._corrects_adapter or self._earlier_source
+        is_replaced = encoder._is_manual and self._with_fresh_adapter is not None
+        differs = is_replaced or self._has_special_parts or self._source
         if given is None or not differs:
-            return super()._with_earlier_encoder(encoder)
+            return super()._with_encoder(encoder)
         network, rank, alpha = given
-        return self._rebuilt(encoder, self._earlier_network() or network, rank, alpha)
+        return self._rebuilt(encoder, self._literal_network() or network, rank, alpha)
 
     def _rebuilt(
         self, encoder: Encoder, network: nn.Module, rank: int, alpha: float | None

@@ -26,8 +26,8 @@ _log = logging.getLogger(__name__)
 
 _WEIGHT_FILES = ("model.safetensors", "model.safetensors.index.json")
 
-LOADED_OTHERWISE_IN_0_6: "WeakKeyDictionary[nn.Module, ModelSpec]" = WeakKeyDictionary()
-"""The results of ``load_network`` whose source gave another network in that version."""
+DIFFERS_FROM_MAIN: "WeakKeyDictionary[nn.Module, ModelSpec]" = WeakKeyDictionary()
+"""The results of ``load_network`` that the rule ``literal-inputs`` may change."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,7 +118,7 @@ def _has_file(spec: ModelSpec, name: str) -> bool:
 
 
 def load_adapter(
-    kind: Any, spec: ModelSpec, *, as_in_0_6: bool = False
+    kind: Any, spec: ModelSpec, *, on_main_branch: bool = False
 ) -> tuple[nn.Module, Any]:
     """Return the base model that an adapter of peft names, with that adapter."""
     check_installed("peft")
@@ -134,14 +134,14 @@ def load_adapter(
         if not (name and _has_file(spec, "adapter_model.safetensors")):
             raise ValueError("it needs base_model_name_or_path and safetensors weights")
         base = replace(as_spec(name), dtype=spec.dtype)
-        revision = None if as_in_0_6 or base.source == "path" else config.revision
+        revision = None if on_main_branch or base.source == "path" else config.revision
         network, tokenizer = _load_base(kind, base, revision)
         resized = False
         if _has_file(spec, "tokenizer_config.json"):
             tokenizer = AutoTokenizer.from_pretrained(
                 spec.name, trust_remote_code=False, **place
             )
-            resized = not as_in_0_6 and _add_embeddings(network, len(tokenizer))
+            resized = not on_main_branch and _add_embeddings(network, len(tokenizer))
         adapted = PeftModel.from_pretrained(
             network,
             spec.name,
@@ -164,7 +164,7 @@ def load_adapter(
             "and pass peft.PeftModel.from_pretrained(base, folder) to LoraModel"
         ) from error
     if spec.source == "hub" or revision or resized:
-        LOADED_OTHERWISE_IN_0_6[adapted] = spec
+        DIFFERS_FROM_MAIN[adapted] = spec
     return adapted, tokenizer
 
 

@@ -22,8 +22,8 @@ class TextLossModule(nn.Module):
     """Maps text indices to losses, or a token batch to the model's outputs.
 
     Attributes:
-        refusal: The error that any call raises, if the model serves only to open a run
-            of an earlier version.
+        refusal: The error that any call raises, if the model serves only to open a
+            stored run.
     """
 
     refusal: Exception | None = None

@@ -16,7 +16,6 @@ from weakref import WeakKeyDictionary
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.language.batches import IGNORED, Asked, Encoded, Packed
 from dfl_unlearn.language.chat_templates import (
@@ -31,6 +30,7 @@ from dfl_unlearn.language.chat_templates import (
     without_prompt_ending,
 )
 from dfl_unlearn.language.text_records import ChatPair, Document, QAPair, Text
+from dfl_unlearn.models.modules.rules import InputRule
 
 __all__ = [
     "IGNORED",
@@ -70,7 +70,6 @@ class PromptTemplate:
 PLAIN = PromptTemplate()
 
 
-@for_stored_work("by_hand", "as_in_0_6", "follows_earlier_rules", "differs_from_0_6")
 @dataclass(frozen=True, eq=False)
 class Encoder:
     """Tokenizes and batches texts.
@@ -97,17 +96,13 @@ class Encoder:
     longest: int = 256
     chat: bool | None = None
     system: str | None = field(default=None, kw_only=True)
-    by_hand: bool = field(default=False, kw_only=True, repr=False)
-    as_in_0_6: bool = field(
-        default=False, kw_only=True, repr=False, metadata={"derived": True}
-    )
+    _rule: InputRule | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         """Check the arguments."""
-        validate.of_type(bool, by_hand=self.by_hand, as_in_0_6=self.as_in_0_6)
         if self.system is not None:
             validate.of_type(str, system=self.system)
-        if self.follows_earlier_rules:
+        if self._rule:
             return
         if not callable(self.tokenizer) or not hasattr(self.tokenizer, "eos_token_id"):
             raise InvalidTypeError(
@@ -131,18 +126,18 @@ class Encoder:
             )
 
     @property
-    def follows_earlier_rules(self) -> bool:
-        """Whether it serves a run of version 0.6.0 or an earlier one."""
-        return self.by_hand or self.as_in_0_6
+    def _is_manual(self) -> bool:
+        """Whether it follows the rule ``manual-inputs``; see ``input_rules``."""
+        return self._rule == "manual-inputs"
 
     @cached_property
-    def differs_from_0_6(self) -> bool:
-        """Whether that version encodes texts otherwise, with this template."""
-        if self.follows_earlier_rules or not (self.uses_chat or self.system):
+    def _differs_from_literal(self) -> bool:
+        """Whether the rule ``literal-inputs`` would encode texts otherwise."""
+        if self._rule or not (self.uses_chat or self.system):
             return False
-        earlier = replace(self, as_in_0_6=True)
+        as_it_is = replace(self, _rule="literal-inputs")
         return any(
-            _pair_or_none(self, text) != _pair_or_none(earlier, text)
+            _pair_or_none(self, text) != _pair_or_none(as_it_is, text)
             for text in self._sample_texts()
         )
 
@@ -177,7 +172,7 @@ class Encoder:
         """Return the prompt tokens of a question."""
         if self.uses_chat:
             prompt = self._chat_tokens(question)
-            if self.by_hand:
+            if self._is_manual:
                 return prompt
             # A reasoning template opens a think block, which no finished turn has.
             return common_start(prompt, self._finished_turn(question, "A"))
@@ -188,7 +183,7 @@ class Encoder:
         """Return a chat template of transformers that gives this encoder's prompt."""
         if self.uses_chat:
             template = self._with_system_message()
-            if not self.by_hand:
+            if not self._is_manual:
                 template = with_fixed_date(template)
                 template = without_prompt_ending(template, self._cut_ending())
             named = self._chat_renderer.chat_template
@@ -258,7 +253,7 @@ class Encoder:
         prompt = self.prompt(text.question)
         if self.uses_chat:
             whole = self._finished_turn(text.question, text.answer)
-            prompt = prompt if self.by_hand else common_start(prompt, whole)
+            prompt = prompt if self._is_manual else common_start(prompt, whole)
             if whole[: len(prompt)] == prompt:
                 return prompt, whole[len(prompt) :]
         return prompt, self.tokens(f" {text.answer}") + end
@@ -321,7 +316,7 @@ class Encoder:
 
     @cached_property
     def _reframes_question(self) -> bool:
-        if self.follows_earlier_rules:
+        if self._rule:
             return False
         if omits_question(self._chat_tokens):
             prompt = self.tokenizer.decode(self._chat_tokens("Why?"))

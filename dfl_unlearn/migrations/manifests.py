@@ -1,17 +1,121 @@
-"""Upgrade of a run's ``manifest.json``."""
+"""Upgrade of the ``manifest.json`` of a run, and that of a checkpoint.
+
+Releases 1 to 9 wrote the lowest format that no released version could misread, and
+marked a corrected behaviour by a new entry. The steps therefore look at the entries,
+not at the number.
+"""
 
 from typing import Any
 
+from dfl_unlearn.migrations.data_options import (
+    dataset_defaults,
+    list_options,
+    table_options,
+)
 from dfl_unlearn.migrations.release import RELEASE
+
+UNSTATED_READING = "unstated_reading"
+"""Marks, in ``info``, a run whose data may have been read by rules that it omits."""
+
+_TABLES = ("table", "builtin-table")
+_MODULES_OF_0_2 = (
+    "first-output",
+    "mean-of-sample-losses",
+    "training-mode-for-dropout-only",
+    "adapters-as-plain-layers",
+    "soft-labels-as-numbers",
+    "unconfigured-adapters",
+    "renumbered-labels",
+)
+MODULES_OF_0_3 = ("unconfigured-adapters", "renumbered-labels", "unused-statistics")
 
 
 def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a manifest of any release in the present format."""
+    """Return a run's manifest in the present format."""
     if stored.get("format") not in range(1, RELEASE):
         return stored
-    return {**stored, "training": _training(stored["training"])}
+    manifest = {"formats": {}, "ahead": 0} | stored
+    manifest |= {
+        "format": RELEASE,
+        "training": _training(stored["training"]),
+        "rules": sorted(_rules(stored)),
+        "data": _data(stored),
+        "carried_out": _applied_requests(stored),
+    }
+    recipe = stored["data"]["recipe"]
+    if not recipe or recipe["dataset"] in _TABLES or recipe["partition"] == "lists":
+        manifest["info"] = stored["info"] | {UNSTATED_READING: True}
+    if coming := stored.get("next"):  # an interrupted commit
+        manifest["next"] = upgraded_manifest(coming | {"format": stored["format"]})
+        if "commit" in coming:
+            manifest["next"]["commit"] = {"add": {}, "remove": []} | coming["commit"]
+    return manifest
+
+
+def upgraded_checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint's manifest, whose settings must equal those of its run."""
+    if stored.get("format") != 1:
+        return stored
+    return stored | {"format": RELEASE, "training": _training(stored["training"])}
 
 
 def _training(stored: dict[str, Any]) -> dict[str, Any]:
     """State the settings of training that were omitted."""
-    return {"faults": {}, "clock": {}} | stored
+    return {"faults": {"models": []}, "clock": {}} | stored
+
+
+def _rules(stored: dict[str, Any]) -> set[str]:
+    """Return the rules that a run's model may follow.
+
+    Some concern only certain modules or settings; see ``opened.model_rules``.
+    """
+    rules = set() if "corrected_aggregation" in stored else {"scaled-aggregation"}
+    if stored["model"] is not None:  # a built-in model
+        return rules
+    if "prompt" in stored:  # a language model of 0.6.0 or later
+        if "corrected_inputs" not in stored:
+            rules.add("literal-inputs")
+    elif "module_rules" not in stored:
+        rules.add("manual-inputs")
+    if "accumulates_gradients" in stored:  # a language model of 0.5.0 or later
+        return rules
+    if "module_rules" not in stored:
+        return {*rules, *_MODULES_OF_0_2, "whole-batches"}
+    return rules if "corrected_layers" in stored else {*rules, *MODULES_OF_0_3}
+
+
+def _data(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the data entry, with the defaults that its recipe relies on."""
+    data = {"places": {}} | stored["data"]
+    if (recipe := data["recipe"]) is None:
+        return data
+    name, options = recipe["dataset"], recipe["dataset_options"]
+    defaults = dataset_defaults(name, _release_of_data(stored))
+    if name in _TABLES and "file" in options:  # and so hardly a user's own dataset
+        defaults = table_options({k: defaults[k] for k in defaults.keys() - options})
+        implied, options = defaults.get("_rules", []), table_options(options)
+        if "_rules" in options:
+            options["_rules"] = sorted({*implied, *options["_rules"]})
+    if recipe["partition"] == "lists":  # whose indices were sorted up to 0.2.0
+        recipe = list_options({"legacy": "records" not in data} | recipe)
+    recipe = recipe | {"dataset_options": options}
+    return data | {"recipe": recipe, "defaults": defaults}
+
+
+def _release_of_data(stored: dict[str, Any]) -> int:
+    """Return the release whose defaults a run's dataset options rely on."""
+    data = stored["data"]
+    if not stored.get("keyed"):
+        return 1
+    if data["recipe"]["dataset"] in _TABLES and "statistics" not in data:
+        return 2
+    return 7 if "records" in data else 3  # a later recipe states what differs from 7
+
+
+def _applied_requests(stored: dict[str, Any]) -> list[dict[str, Any]]:
+    """Mark adaptive requests, as up to 0.7.0 only the committed ones were."""
+    adaptive = [x["request_id"] for x in stored["forgotten"] if x.get("adaptive")]
+    return [
+        past | {"adaptive": True} if past["request"] in adaptive else past
+        for past in stored.get("carried_out", ())
+    ]

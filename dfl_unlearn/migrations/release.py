@@ -1,4 +1,21 @@
-"""The number under which this release stores its work."""
+"""The numbers and versions of releases."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
 
 RELEASE = 10
 """Releases 1 and 2 are both called 0.1.0; from 3, which is 0.2.0, each adds 0.1."""
+
+Version = tuple[int, ...]
+"""The major and minor number of a version of the package."""
+
+
+def parse_version(text: str) -> Version:
+    """Return the major and minor number of a version such as ``0.7.0``."""
+    return tuple(map(int, re.findall(r"\d+", text)[:2]))
+
+
+def written_by(manifest: Mapping[str, Any]) -> Version:
+    """Return the version that last trained a run in its folder, or saved it."""
+    return parse_version(str(manifest.get("versions", {}).get("dfl_unlearn", "0.1.0")))

@@ -127,7 +127,7 @@ def with_own_score(
     soft = soft and predicts and not (loss and loss.of_numbers)
     if metric is not None:
         scored.own_score = OwnScore("metric", metric)
-    elif soft and not model.follows_earlier_rules:
+    elif soft and "soft-labels-as-numbers" not in model.rules:
         scored.own_score = OwnScore("accuracy", _has_most_probable_class)
     elif free or not predicts:
         scored.own_score = OwnScore("loss")
@@ -151,14 +151,15 @@ def _gives_class_scores(
         outputs = model.outputs(model.init(RngTree(0)).float(), inputs[:2])
         # Where the first probe finds no class scores, a model may have a metric, and a
         # stored run may hold its loss as the score.
-        confident = model.metric is None and not model.keeps_loss_score
+        confident = model.metric is None and "loss-score" not in model.rules
         found = reads_class_scores(loss, outputs, num_classes, confident=confident)
-    if model.always_classifies and not found:
+    is_stated = "accuracy-score" in model.rules
+    if is_stated and not found:
         _log.warning(
-            "model: gives no class scores, so the accuracies of this run of version "
-            "0.6.0 or earlier mean nothing; only a new run is scored by its loss"
+            "model: gives no class scores, so the accuracies of this stored run "
+            "mean nothing; only a new run is scored by its loss"
         )
-    return found or model.always_classifies
+    return found or is_stated
 
 
 def reject_custom_targets(labels: Tensor, num_classes: int, built_in: str) -> None:

@@ -9,7 +9,7 @@ state that training changes.
 import copy
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Protocol, cast, get_args
@@ -22,7 +22,6 @@ from torch.nn import functional
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -45,11 +44,6 @@ from dfl_unlearn.models.modules.batch_norm_replacement import (
     with_group_norm_for_batch_norm,
 )
 from dfl_unlearn.models.modules.dry_run import ModelDryRun, check_shapes
-from dfl_unlearn.models.modules.earlier_rules import (
-    VERSION_0_3,
-    follows_earlier_rules,
-    with_earlier_rules,
-)
 from dfl_unlearn.models.modules.embeddings import add_token_cast_hooks
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
     Dropout,
@@ -85,6 +79,12 @@ from dfl_unlearn.models.modules.pretraining_assumptions import (
     dropout_assumption,
     existing_weights_assumption,
     with_initial_weights_assumption,
+)
+from dfl_unlearn.models.modules.rules import (
+    ModuleRule,
+    Rule,
+    rules_of,
+    with_module_rules,
 )
 from dfl_unlearn.models.modules.running_statistics import (
     WITHOUT_BUFFERS,
@@ -136,18 +136,6 @@ class LabelledSamples(Protocol):
 Batch = tuple[Tensor, Tensor] | LabelledSamples
 
 
-@for_stored_work(
-    "follows_earlier_rules",
-    "with_earlier_rules",
-    "with_rules_of_0_3",
-    "without_stored_start",
-    "with_whole_batches",
-    "with_inputs_of_0_5",
-    "differs_from_0_6",
-    "with_inputs_of_0_6",
-    "with_accuracy_of_0_6",
-    "with_stored_loss_score",
-)
 class FlatModel:
     """A model as pure functions of a flat parameter vector.
 
@@ -245,8 +233,7 @@ class FlatModel:
     column_targets: tuple[str, ...] | None = None  # see ``models.column_targets``
     metric: Loss | None = None
     own_score: OwnScore | None = None
-    always_classifies = False  # whether any outputs count as class scores, as in 0.6.0
-    keeps_loss_score = False  # whether a truncated loss hides class scores, as in 0.7.0
+    rules: frozenset[Rule] = frozenset()  # of a stored run; see ``with_rules``
     label_columns = 0
     _ignored_label = -100  # of a torch loss that has a name here; only masks have it
     _linear = False  # one linear layer with ``label_loss``
@@ -304,7 +291,8 @@ class FlatModel:
         for name, parameter in self._module.named_parameters():
             self.segments[name] = Segment(self.size, tuple(parameter.shape))
             self.size += parameter.numel()
-        if batch_norm == "train" and not follows_earlier_rules(module, VERSION_0_3):
+        self.rules = rules_of(module)
+        if batch_norm == "train" and "unused-statistics" not in self.rules:
             ignore_unused_statistics(self._module)
         if batch_norm == "train" and (
             statistics := RunningStatistics.of(self._module, self.size)
@@ -508,69 +496,61 @@ class FlatModel:
             return given.weight is None and given.ignore_index < 0
         return given is nn.functional.nll_loss
 
-    @property
-    def follows_earlier_rules(self) -> bool:
-        """Whether it is the result of ``with_earlier_rules``."""
-        return follows_earlier_rules(self._module)
+    def with_rules(self, rules: Collection[Rule]) -> "FlatModel":
+        """Return the model of a stored run, which follows those rules that fit it.
 
-    def with_earlier_rules(self) -> "FlatModel":
-        """Return a copy for a run of an earlier version; see ``earlier_rules``."""
-        if has_selected_logits(self._module):
+        ``load_run`` calls this; ``models.modules.rules`` lists the rules.
+        """
+        fitting: set[Rule] = {"scaled-aggregation"}
+        if self.accumulates:
+            fitting.add("whole-batches")
+        if (type(self) is FlatModel or self.generates) and self.recipe is None:
+            fitting.update(get_args(ModuleRule))
+        if type(self) is FlatModel and self._loss is not None:
+            fitting.add("loss-score")
+            if self.metric is None:
+                fitting.add("accuracy-score")
+        if not (new := fitting.intersection(rules) - self.rules):
+            return self
+        model = copy.copy(self)
+        model.rules = self.rules | new
+        if not new.isdisjoint(get_args(ModuleRule)):
+            model._follow_module_rules(new)
+        if "accuracy-score" in new and model.lacks_class_scores:
+            model.own_score = None
+        if "whole-batches" in new:
+            model.accumulates, model.rows_at_a_time = False, FlatModel.rows_at_a_time
+        return model
+
+    def _follow_module_rules(self, rules: set[Rule]) -> None:
+        """Mark the module, and undo what was decided without these rules."""
+        self._module, self._tried = with_module_rules(self._module, rules), None
+        if "first-output" in rules and has_selected_logits(self._module):
             _log.warning(
-                "logits: is ignored for a run of version 0.2.0 or earlier, which "
-                "trained a tuple's first element; only a new run uses it"
+                "logits: is ignored for this stored run, which trained a tuple's first "
+                "element; only a new run uses it"
             )
-        earlier = copy.copy(self)
-        earlier._module = with_earlier_rules(self._module)
-        earlier._loss, earlier._tried = self._loss and self._loss.unreduced(), None
-        if not has_dropout(self._module):  # the next dry run decides
-            earlier.random = False
-        earlier.own_score = None
-        return earlier
+        if "mean-of-sample-losses" in rules:
+            self._loss, self.own_score = self._loss and self._loss.unreduced(), None
+        if "training-mode-for-dropout-only" in rules and not has_dropout(self._module):
+            self.random = False  # the next dry run decides
+        if "unused-statistics" in rules:
+            self._train_unused_statistics()
 
-    def with_rules_of_0_3(self) -> "FlatModel":
-        """Return a copy for a run of version 0.3.0; see ``earlier_rules``."""
-        earlier = copy.copy(self)
-        module = with_earlier_rules(copy.deepcopy(self._module), VERSION_0_3)
-        earlier._module, earlier._tried = module, None
+    def _train_unused_statistics(self) -> None:
+        """Undo ``ignore_unused_statistics``, which appends entries to the vector."""
+        self._module = module = copy.deepcopy(self._module)
         overrides = [vars(x).pop(WITHOUT_BUFFERS, None) for x in module.modules()]
-        if any(overrides):
-            statistics = RunningStatistics.of(module, self.num_parameters)
-            earlier.statistics = statistics
-            earlier.size = self.num_parameters + len(statistics)
-            constants = self._buffers.keys() - statistics.segments.keys()
-            earlier._buffers = {name: self._buffers[name] for name in sorted(constants)}
-            if self.start is not None:
-                earlier.start = earlier._flat_values(module)
-                earlier.start[: self.num_parameters] = self.start[: self.num_parameters]
-        return earlier
-
-    def with_accuracy_of_0_6(self) -> "FlatModel":
-        """Return the model of a run that scored any outputs by their accuracy."""
-        if type(self) is not FlatModel or self._loss is None or self.metric is not None:
-            return self
-        earlier = copy.copy(self)
-        earlier.always_classifies = True
-        if self.lacks_class_scores:
-            earlier.own_score = None
-        return earlier
-
-    def with_stored_loss_score(self) -> "FlatModel":
-        """Return the model of a run whose history holds its loss, not an accuracy."""
-        if type(self) is not FlatModel or self._loss is None:
-            return self
-        earlier = copy.copy(self)
-        earlier.keeps_loss_score = True
-        return earlier
-
-    def with_whole_batches(self) -> "FlatModel":
-        """Return the model of a run that took each gradient in one pass."""
-        if not self.accumulates:
-            return self
-        earlier = copy.copy(self)
-        earlier.accumulates = False
-        earlier.rows_at_a_time = FlatModel.rows_at_a_time
-        return earlier
+        if not any(overrides):
+            return
+        count, start = self.num_parameters, self.start
+        self.statistics = RunningStatistics.of(module, count)
+        self.size = count + len(self.statistics)
+        constants = self._buffers.keys() - self.statistics.segments.keys()
+        self._buffers = {name: self._buffers[name] for name in sorted(constants)}
+        if start is not None:
+            self.start = self._flat_values(module)
+            self.start[:count] = start[:count]
 
     def notes_dropout(self) -> None:
         """Record that the module or the loss draws random numbers in training."""
@@ -638,22 +618,6 @@ class FlatModel:
     def prompt_digest(self) -> str | None:
         """Return the SHA-256 of how a language model frames a question; else None."""
         return None
-
-    def differs_from_0_6(self) -> bool:
-        """Return whether 0.6.0 gave a language model other prompts or weights."""
-        return False
-
-    def with_inputs_of_0_6(self) -> "FlatModel":
-        """Return the model with the prompts and the adapter that 0.6.0 gave it."""
-        return self
-
-    def with_inputs_of_0_5(self) -> "FlatModel":
-        """Return the model with the inputs that versions up to 0.5.0 gave it."""
-        return self
-
-    def without_stored_start(self) -> "FlatModel":
-        """Return the model for a run whose folder holds no initial parameters."""
-        return self
 
     def starting_from(
         self, start: Tensor | None, *, saw: Saw | None = None

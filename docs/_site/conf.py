@@ -4,7 +4,7 @@ from docutils import nodes
 from latex2mathml.converter import convert
 from site_gallery import drop_progress
 from site_links import link_names
-from site_reference import drop_earlier_options
+from site_reference import drop_private_options
 from site_sources import GALLERY
 
 from dfl_unlearn import __version__
@@ -71,6 +71,6 @@ def setup(app):
     """Add formulas and links to the reference, and finish the gallery."""
     app.add_html_math_renderer("mathml", (_formula, None), (_formula, None))
     app.connect("source-read", drop_progress)
-    app.connect("autodoc-process-signature", drop_earlier_options)
+    app.connect("autodoc-process-signature", drop_private_options)
     app.connect("doctree-read", link_names)
     app.config.html_extra_path = [str(app.srcdir / GALLERY / "_pages")]

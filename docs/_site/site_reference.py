@@ -3,11 +3,9 @@
 import inspect
 import re
 import textwrap
-from importlib import import_module
 from pathlib import Path
 
 import dfl_unlearn
-from dfl_unlearn._core.earlier_options import earlier_names
 
 # Package -> its modules that are documented as a whole, besides its top-level names.
 MODULES = {
@@ -92,9 +90,7 @@ def _package_page(package: str) -> str:
     text += "".join(map(_described, names))
     for module in MODULES[package]:
         text += _title(f"dfl_unlearn.{module}", "-")
-        defined = vars(import_module(f"dfl_unlearn.{module}")).values()
-        classes = filter(inspect.isclass, defined)
-        text += f".. automodule:: dfl_unlearn.{module}\n{_members(*classes)}\n"
+        text += f".. automodule:: dfl_unlearn.{module}\n   :members:\n\n"
     for module in EXPLANATIONS.get(package, ()):
         text += _title(f"dfl_unlearn.{module}", "-")
         text += f".. automodule:: dfl_unlearn.{module}\n\n"
@@ -112,7 +108,7 @@ def _described(name: str) -> str:
     value = getattr(dfl_unlearn, name)
     if inspect.isclass(value):
         inherited = "   :inherited-members:\n" if name in TABLES else ""
-        return f".. autoclass:: dfl_unlearn.{name}\n{_members(value)}{inherited}\n"
+        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n{inherited}\n"
     if callable(value):
         return f".. autofunction:: dfl_unlearn.{name}\n\n"
     return (
@@ -122,21 +118,10 @@ def _described(name: str) -> str:
     )
 
 
-def _members(*classes: type) -> str:
-    """Return the options that list members, except those for stored work."""
-    hidden = sorted({name for kind in classes for name in earlier_names(kind)})
-    if not hidden:
-        return "   :members:\n"
-    return f"   :members:\n   :exclude-members: +{', '.join(hidden)}\n"
-
-
-def drop_earlier_options(app, what, name, entry, options, signature, returned):
-    """Return a signature without the options for stored work, as Sphinx asks for it."""
-    if not signature or not earlier_names(entry):
-        return None
-    for option in inspect.signature(entry).parameters.values():
-        if option.name in earlier_names(entry):
-            signature = signature.replace(f", {option.name}={option.default!r}", "")
+def drop_private_options(app, what, name, entry, options, signature, returned):
+    """Return a signature without options such as ``_rules``, as Sphinx asks for it."""
+    if signature:
+        signature = re.sub(r", _\w+=(\(\)|None)", "", signature)
     return signature, returned
 
 
@@ -163,7 +148,7 @@ def _options(entry: object) -> str:
         else f"``{option.name}``"
         for option in inspect.signature(entry).parameters.values()
         if option.kind is option.KEYWORD_ONLY or option.default is not option.empty
-        if option.name not in earlier_names(entry)
+        if not option.name.startswith("_")
     ]
     return f" Options: {', '.join(options)}." if options else ""
 

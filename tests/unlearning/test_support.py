@@ -17,7 +17,6 @@ from dfl_unlearn import (
     SimulationConfig,
     unlearn,
 )
-from dfl_unlearn._core.earlier_options import earlier_names
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.unlearning.compatibility import check_training_supported
 from dfl_unlearn.unlearning.support import support_of
@@ -71,7 +70,7 @@ def test_the_help_describes_every_hyperparameter(kind):
     undescribed = {
         f.name for f in fields(kind) if f"\n    {f.name}: " not in getdoc(kind)
     }
-    assert undescribed == earlier_names(kind)
+    assert not undescribed
 
 
 @pytest.mark.parametrize("kind", [NewtonFisher, RrDu])

@@ -14,8 +14,6 @@ from dfl_unlearn.errors import DataError
 
 EMPTY_ROWS = "dfl_unlearn.empty_rows"
 """Key in a table's ``attrs`` of the positions of a CSV file's rows of separators."""
-HEADER_CORRECTED = "dfl_unlearn.header_corrected"
-"""Key in a table's ``attrs`` if ``header="widest"`` would take another row."""
 
 _NUMBERS = ("boolean", "decimal", "integer", "floating", "mixed-integer-float")
 

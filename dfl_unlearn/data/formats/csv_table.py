@@ -25,11 +25,7 @@ from pyarrow import csv as arrow_csv
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
-from dfl_unlearn.data.formats.column_names_and_types import (
-    EMPTY_ROWS,
-    HEADER_CORRECTED,
-    folded,
-)
+from dfl_unlearn.data.formats.column_names_and_types import EMPTY_ROWS, folded
 from dfl_unlearn.data.formats.csv_header import (
     Header,
     Record,
@@ -46,6 +42,8 @@ from dfl_unlearn.data.formats.csv_numbers import (
     number_cells,
     parse_numbers,
 )
+from dfl_unlearn.data.formats.guessed_csv_types import with_guessed_types
+from dfl_unlearn.data.reading_rules import TableRule
 from dfl_unlearn.errors import DataError, InputFileError
 
 _SEPARATORS = (",", ";", "\t", "|")
@@ -62,8 +60,7 @@ def read_csv(
     decimal: str | None = None,
     texts: Collection[str] = (),
     others: bool = True,
-    legacy: bool = False,
-    legacy_cells: bool = False,
+    rules: Collection[TableRule] = (),
     header: str = "checked",
 ) -> Any:
     """Read a CSV file into a DataFrame indexed by line number; empty cells are NA.
@@ -73,17 +70,17 @@ def read_csv(
     are numbers, the file may have no header. ``decimal=None`` infers the decimal mark.
     The columns ``texts`` stay as written, and so do all but ``columns`` unless the
     ``others`` are used. The rest become numbers or booleans if they hold such.
-    ``header`` is as in the dataset ``table``. For ``legacy`` and ``legacy_cells``, see
-    ``contributing/formats.md``.
+    ``header`` is as in the dataset ``table``. For ``rules``, see ``reading_rules``.
 
     Empty rows are left out. Like pandas, ``EMPTY_ROWS`` counts those with a separator.
     """
     where = validate.strip_control_chars(str(path))
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
-    numbered = not legacy_cells and all(re.fullmatch("[0-9]{1,9}", x) for x in columns)
-    checked = header == "checked" and not legacy_cells
-    body, (separator, names, above), corrected = _split_header(
+    checks_cells = "unchecked-cells" not in rules
+    numbered = checks_cells and all(re.fullmatch("[0-9]{1,9}", x) for x in columns)
+    checked = header == "checked" and checks_cells
+    body, (separator, names, above) = _split_header(
         Path(path), columns, where, numbered=numbered, checked=checked
     )
     *cells, surplus = _read_cells(body, separator, len(names), where)
@@ -106,7 +103,7 @@ def read_csv(
             f"{where}:{above}: columns must have different names, got "
             f"{validate.safe_repr(taken[taken.duplicated()][0])} twice; rename one"
         )
-    if not legacy_cells:
+    if checks_cells:
         prefixed = "0x" in body or "0X" in body
         kept |= {k for k in used if are_hexadecimal_codes(cells[k], prefixed=prefixed)}
     found = _convert_columns(
@@ -118,21 +115,17 @@ def read_csv(
     )
     table = pa.table({x: found.get(x, cells[k]) for x, k in zip(taken, used)})  # noqa: B905
     frame = table.to_pandas(types_mapper=_WITH_GAPS.get).set_axis(lines, axis=0)
-    if legacy:
-        from dfl_unlearn.data.formats.earlier_csv_types import with_legacy_types
-
+    if "guessed-types" in rules:
         written = {name: cells[k] for name, k in zip(taken, used, strict=True)}
         usual = "," if separator != "," and "." not in body else "."
         typed = _parse_rows(body, separator, len(names), where, decimal=usual)[used]
         plain = decimal in (None, usual), separator == "," or decimal is not None
-        frame = with_legacy_types(frame, written, typed, filled, *plain)
+        frame = with_guessed_types(frame, written, typed, filled, *plain)
     frame, counted = frame[filled].rename_axis("line"), filled.copy()
     if len(gaps := np.flatnonzero(~filled[: np.flatnonzero(filled)[-1]])):
         texts = body.split("\n")
         counted[gaps] = [separator in texts[line - above - 1] for line in lines[gaps]]
         frame.attrs[EMPTY_ROWS] = tuple(np.flatnonzero(~filled[counted]).tolist())
-    if corrected:
-        frame.attrs[HEADER_CORRECTED] = True
     return frame
 
 
@@ -144,8 +137,8 @@ def _positions(wanted: Collection[str], names: list[str]) -> set[int]:
 
 def _split_header(
     path: Path, columns: Sequence[str], where: str, *, numbered: bool, checked: bool
-) -> tuple[str, Header, bool]:
-    """Return the text below the header, the header, and whether a check chose it."""
+) -> tuple[str, Header]:
+    """Return the text below the header, and the header."""
     data = read_utf8(
         path, where, max_bytes=LOAD_BYTES.most // 2, remedy="(save it as Parquet)"
     )
@@ -200,7 +193,7 @@ def _split_header(
     check_left_out_rows(
         heads[mark], line, names, where, numbered=by_number, refuse=checked
     )
-    return "".join(text.split("\n", line)[line:]), (mark, names, line), bool(better)
+    return "".join(text.split("\n", line)[line:]), (mark, names, line)
 
 
 def _read_cells(body: str, separator: str, width: int, where: str) -> list[Any]:

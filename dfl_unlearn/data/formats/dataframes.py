@@ -45,6 +45,7 @@ from dfl_unlearn.data.labels import (
     reject_regression_like_labels,
     warn_similar_names,
 )
+from dfl_unlearn.data.reading_rules import TableRule
 from dfl_unlearn.data.sample_checksums import (
     combined,
     of_labels,
@@ -103,8 +104,7 @@ def dataset_from_dataframes(
     classes: Sequence[Any] | None = None,
     test_share: float = 0.2,
     feature_bound: float | None = None,
-    legacy: bool = False,
-    legacy_cells: bool = False,
+    _rules: Sequence[TableRule] = (),
     name: str = "table",
     source: str = "a table",
     split: str | None = None,
@@ -137,7 +137,8 @@ def dataset_from_dataframes(
             declared, columns, features, missing, place
         )
         complete.append(filled[place][rows])
-    if not legacy:
+    guesses = "guessed-types" in _rules
+    if not guesses:
         chosen = () if isinstance(columns.one_hot, bool) else columns.one_hot
         plain = [] if columns.text else [x for x in features if x not in chosen]
         frames = {
@@ -168,7 +169,7 @@ def dataset_from_dataframes(
             record = record_numbers(ids[0][complete[0]])
             gone = held_out_by_record(strata, record, name, test_share)
         owners = [o if o is None else o[rows] for o in owners for rows in (~gone, gone)]
-    if not legacy:
+    if not guesses:
         _warn_about_peers_without_tests(owners[1], names)
 
     def sides(parts: Sequence[Tensor]) -> list[Tensor]:
@@ -183,7 +184,7 @@ def dataset_from_dataframes(
             [*frames.values()],
             features,
             columns.one_hot,
-            dates=legacy or legacy_cells,
+            dates="unchecked-cells" in _rules,
             categories=columns.categories,
         )
         fitted = replace(
@@ -202,7 +203,7 @@ def dataset_from_dataframes(
         trained, tested = map(TensorBatch, numbers, labels)
         fitted = fit_statistics(
             replace(fitted, raw=(trained, tested)),
-            "none" if legacy else statistics,
+            "none" if guesses else statistics,
             bounded=feature_bound is not None,
             inferred=known.found,
         )
@@ -233,7 +234,7 @@ def dataset_from_dataframes(
         texts=columns.text is not None,
         oldest=oldest,
         held_out=gone,
-        preprocessing=None if legacy else fitted,
+        preprocessing=None if guesses else fitted,
         records=table_records(
             train,
             filled["the table"],

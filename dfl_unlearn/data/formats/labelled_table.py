@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.earlier_options import for_stored_work
 from dfl_unlearn.data.datasets import Dataset, datasets, with_split_seed
-from dfl_unlearn.data.formats.column_names_and_types import HEADER_CORRECTED, folded
+from dfl_unlearn.data.formats.column_names_and_types import folded
 from dfl_unlearn.data.formats.dataframes import (
     ColumnRoles,
     dataset_from_dataframes,
@@ -23,14 +22,14 @@ from dfl_unlearn.data.labels import (
     inferred_task_assumption,
     targets_could_be_classes,
 )
+from dfl_unlearn.data.reading_rules import TableRule
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedFormatError
 
 _CSV = (".csv", ".tsv", ".txt", ".data", ".tab")
 
 
 @datasets.register("table")
-@for_stored_work("legacy", "legacy_cells")
-def table(  # noqa: D417
+def table(
     *,
     file: str | Path,
     label: str | tuple[str, ...],
@@ -49,12 +48,11 @@ def table(  # noqa: D417
     feature_bound: float | None = None,
     text: str | None = None,
     date: str | None = None,
-    legacy: bool = False,
-    legacy_cells: bool = False,
     categories: dict[str, tuple[str | int, ...]] | None = None,
     split: Literal["stratified", "by_id"] | None = None,
     split_seed: int | None = None,
     header: Literal["checked", "widest"] = "checked",
+    _rules: tuple[TableRule, ...] = (),
 ) -> Dataset:
     """A custom CSV or Parquet table with a named label column.
 
@@ -126,8 +124,7 @@ def table(  # noqa: D417
         classes=classes,
         test_share=test_share,
         feature_bound=feature_bound,
-        legacy=legacy,
-        legacy_cells=legacy_cells,
+        _rules=_rules,
         categories=categories,
         split=split,
         split_seed=split_seed,
@@ -195,7 +192,7 @@ def _build(
     validate.one_of(("checked", "widest"), header=header)
     if categories is not None:
         columns = replace(columns, categories=validated_categories(categories))
-    keys = "classes", "legacy", "legacy_cells"
+    keys = "classes", "_rules"
     how = {key: options[key] for key in keys if key in options} | {"header": header}
     train, test = (
         read_table(each, columns, decimal=decimal, test=k > 0, **how)
@@ -209,8 +206,6 @@ def _build(
         problems = dict.fromkeys([str(error), *table_problems(train, columns, options)])
         error.args = (". Also: ".join(problems),)
         raise
-    if any(HEADER_CORRECTED in getattr(each, "attrs", ()) for each in (train, test)):
-        dataset = replace(dataset, header_corrected=True)
     return _noting_task_from_spelling(dataset, table)
 
 
@@ -233,7 +228,6 @@ def _absolute_path(path: str | Path) -> str:
     return str(Path(path).expanduser().absolute())
 
 
-@for_stored_work("legacy", "legacy_cells")
 def read_table(
     path: str | Path,
     columns: ColumnRoles,
@@ -241,9 +235,8 @@ def read_table(
     decimal: str | None = None,
     test: bool = False,
     classes: Sequence[Any] | None = None,
-    legacy: bool = False,
-    legacy_cells: bool = False,
     header: str = "checked",
+    _rules: Sequence[TableRule] = (),
 ) -> Any:
     """Read a CSV or Parquet table into a DataFrame indexed by line or row number."""
     validate.of_type((str, Path), file=path)
@@ -254,7 +247,8 @@ def read_table(
     texts = [*_listed(columns.peer), *_listed(columns.text), *_listed(columns.date)]
     texts += _listed(columns.id)
     if kind in (".parquet", ".pq") or path.is_dir():
-        return read_parquet(path, texts=texts, legacy_cells=legacy or legacy_cells)
+        checks_cells = "unchecked-cells" not in _rules
+        return read_parquet(path, texts=texts, checks_cells=checks_cells)
     if kind not in _CSV:
         raise UnsupportedFormatError(
             f"{validate.strip_control_chars(str(path))}: must be a CSV or Parquet "
@@ -265,15 +259,11 @@ def read_table(
 
     needed = [*columns.labels, *_listed(columns.features), *_listed(columns.text)]
     needed += [] if test else [*_listed(columns.peer), *_listed(columns.id)]
-    read = partial(read_csv, path, columns=needed, decimal=decimal)
-    if legacy:
-        if columns.id is not None:
-            raise InvalidArgumentError(
-                "legacy: must be False with an id column, got True; leave it out"
-            )
-        return read(legacy=True, legacy_cells=True)
+    read = partial(read_csv, path, columns=needed, decimal=decimal, rules=_rules)
+    if "guessed-types" in _rules:
+        return read()
     others = columns.features is None and columns.text is None
-    read = partial(read, others=others, legacy_cells=legacy_cells, header=header)
+    read = partial(read, others=others, header=header)
     if classes is not None and are_names(classes):
         frame = read(texts=[*texts, *coded, *columns.labels])
         label = [x for x in frame if folded(x) == folded(columns.labels[0])]

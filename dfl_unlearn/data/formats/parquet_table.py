@@ -11,12 +11,12 @@ from dfl_unlearn.errors import InputFileError, InputTooLargeError
 
 
 def read_parquet(
-    path: Path, *, texts: Collection[str] = (), legacy_cells: bool = False
+    path: Path, *, texts: Collection[str] = (), checks_cells: bool = True
 ) -> Any:
     """Read a table after checking its size.
 
     Subfolders such as ``site=004`` give a column; those of ``texts`` stay as written,
-    and so do hexadecimal codes, unless ``legacy_cells`` is set.
+    and so do hexadecimal codes, if ``checks_cells`` is set.
     """
     import pyarrow.parquet as pq
 
@@ -25,7 +25,7 @@ def read_parquet(
         raise InputFileError(f"{where}: no such file")
     try:
         if path.is_dir():
-            folder = _open_folder(path, texts, legacy_cells)
+            folder = _open_folder(path, texts, checks_cells)
             read, parts = folder.to_table, [x.metadata for x in folder.get_fragments()]
         else:
             file = pq.ParquetFile(path)
@@ -52,12 +52,12 @@ def read_parquet(
     )
 
 
-def _open_folder(path: Path, texts: Collection[str], legacy_cells: bool) -> Any:
+def _open_folder(path: Path, texts: Collection[str], checks_cells: bool) -> Any:
     import pyarrow as pa
     import pyarrow.dataset as ds
 
     folder = ds.dataset(path, format="parquet", partitioning="hive")
-    if not legacy_cells:
+    if checks_cells:
         texts = {*texts, *re.findall(r"([^/\n]+)=0[xX]", "\n".join(folder.files))}
     keys = {
         key: pa.string() if key in texts else folder.schema.field(key).type

@@ -48,7 +48,7 @@ class UpdateWeights:
         self.personal: list[slice] = []
         self._unscaled: list[slice] = []
         self.normalizes = False
-        if config.legacy_aggregation:
+        if "scaled-aggregation" in model.rules:
             return
         self._unscaled = unaveraged_layer_slices(model, config)
         if (weights != weights[0]).any():
@@ -107,3 +107,12 @@ def weighs_updates(config: SimulationConfig) -> bool:
     """Return whether a peer's weight scales its update instead of its gradients."""
     # Steps in external code have no gradient to weight.
     return config.peer_weighting == "updates" or not config.local.known
+
+
+def depends_on_scaling(config: SimulationConfig, model: FlatModel) -> bool:
+    """Return whether the rule ``scaled-aggregation`` would affect a run."""
+    return bool(
+        isinstance(config.trainer, ClientSampling)
+        or config.local_layers
+        or (model.statistics and weighs_updates(config))
+    )

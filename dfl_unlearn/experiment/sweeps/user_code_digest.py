@@ -31,7 +31,6 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.earlier_options import complete_repr
 from dfl_unlearn._core.settings_serialization import field_default
 from dfl_unlearn._core.stated_options import is_bare, written_members
 from dfl_unlearn.data.peer_data import PeerData
@@ -242,7 +241,7 @@ class Digester:
             yield from self._attribute_parts(value)
         elif hasattr(value, "__array__"):
             yield np.asarray(value)
-        elif " at 0x" not in (text := complete_repr(value)):
+        elif " at 0x" not in (text := repr(value)):
             yield text
 
     def _attribute_parts(self, value: Any) -> Iterator[object]:

@@ -115,10 +115,10 @@ class VisualEncoder(Encoder):
     def __post_init__(self) -> None:
         """Check the arguments."""
         super().__post_init__()
-        if not self.follows_earlier_rules:
+        if not self._rule:
             validate.integer(image_tokens=self.image_tokens, size=self.size, at_least=1)
             validate.integer(image_token=self.image_token, at_least=0)
-        if isinstance(self.processor, str | Path) and not self.follows_earlier_rules:
+        if isinstance(self.processor, str | Path) and not self._rule:
             logging.getLogger(__name__).warning(
                 "processor: %s is ignored, since it is a name; load it with "
                 "AutoProcessor.from_pretrained",
@@ -138,7 +138,7 @@ class VisualEncoder(Encoder):
 
     @property
     def _has_processor(self) -> bool:
-        return hasattr(self.processor, "image_processor") and not self.by_hand
+        return hasattr(self.processor, "image_processor") and not self._is_manual
 
     @property
     def _has_chat(self) -> bool:
@@ -212,13 +212,13 @@ class VisualEncoder(Encoder):
     def pixels(self, picture: Picture) -> Tensor:
         """Return an image as the model takes it, ``(..., 3, size, size)``."""
         if not self._has_processor:
-            return self._pixels_by_hand(picture)
+            return self._pixels_without_processor(picture)
         images = self.processor.image_processor(
             [_as_image(picture)], return_tensors="pt", **self._image_options
         )
         return torch.as_tensor(images["pixel_values"][0])
 
-    def _pixels_by_hand(self, picture: Picture) -> Tensor:
+    def _pixels_without_processor(self, picture: Picture) -> Tensor:
         """Resize and normalize an image for CLIP."""
         return normalized(
             picture,

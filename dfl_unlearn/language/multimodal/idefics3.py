@@ -41,7 +41,7 @@ class Idefics3Encoder(VisualEncoder):
             return before, rest
         if picture_of(text) is not None:
             opening = self.template.user.rstrip()
-            if self.system and not self.follows_earlier_rules:
+            if self.system and not self._rule:
                 opening = f"{self.system}\n{opening}"
             before = [
                 *self.start,
@@ -51,7 +51,7 @@ class Idefics3Encoder(VisualEncoder):
             ]
         return before, self.tokens(f" {text.answer}{_END}")
 
-    def _pixels_by_hand(self, picture: Picture) -> Tensor:
+    def _pixels_without_processor(self, picture: Picture) -> Tensor:
         """Return an image as a single tile, shape ``(1, 3, size, size)``."""
         images = getattr(self.processor, "image_processor", None)
         return normalized(

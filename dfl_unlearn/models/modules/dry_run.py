@@ -95,11 +95,11 @@ class ModelDryRun:
         if (loss := self.model._loss) is not None:
             with _suppress_warnings():
                 probe_loss(loss, outputs, self.labels, self.num_classes)
-            if self.model.follows_earlier_rules and loss.coupling:
+            if "mean-of-sample-losses" in self.model.rules and loss.coupling:
                 loss.coupling = ""
                 _log.warning(
-                    "loss: stays the mean of its unreduced values, with which version "
-                    "0.2.0 or earlier trained this run; only a new run follows PyTorch"
+                    "loss: stays the mean of its unreduced values, with which this "
+                    "run was trained; only a new run follows PyTorch"
                 )
         self._check_backward_pass(params.double())
         if self.model.only_float32:
@@ -191,8 +191,9 @@ class ModelDryRun:
         Only then is that mode used, since it rules out the faster kernels.
         """
         model, generator = self.model, RngTree(0).torch("dropout")
-        earlier, before = model.follows_earlier_rules, generator.get_state()
-        inputs = self.inputs[:1] if earlier else torch.cat([self.inputs, self.inputs])
+        before = generator.get_state()
+        only_dropout = "training-mode-for-dropout-only" in model.rules
+        inputs = self.inputs[:1] if only_dropout else torch.cat([self.inputs] * 2)
 
         def outputs(inputs: Tensor, *, training: bool) -> Tensor:
             mode = dropout_enabled(generator) if training else nullcontext()
@@ -215,7 +216,7 @@ class ModelDryRun:
                 lambda: trained.append(outputs(inputs, training=True))
             )
         except (DflUnlearnError, RuntimeError, ValueError, TypeError) as error:
-            if earlier:
+            if only_dropout:
                 return
             if isinstance(error, UnsupportedModelError) or model.uses_training_mode:
                 raise
@@ -224,7 +225,7 @@ class ModelDryRun:
                 first_error_line(error),
             )
             return
-        differs = not (earlier or model.statistics) and not _are_alike(
+        differs = not (only_dropout or model.statistics) and not _are_alike(
             trained[0], outputs(inputs, training=False)
         )
         model.draws_beyond_torch = bool(others)

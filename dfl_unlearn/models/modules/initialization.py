@@ -20,10 +20,7 @@ from dfl_unlearn.models.modules.adapters import (
     is_adapter,
     reset_adapter_layer,
 )
-from dfl_unlearn.models.modules.earlier_rules import (
-    follows_earlier_rules,
-    follows_present_rules,
-)
+from dfl_unlearn.models.modules.rules import rules_of
 from dfl_unlearn.rng import RngTree
 
 Start = Literal["own", "fresh"]
@@ -142,13 +139,14 @@ def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
     """Move a module to the CPU and reinitialize every layer, children first."""
     if not all(tensor.is_cpu for tensor in (*module.parameters(), *module.buffers())):
         module.cpu()  # on a GPU, layers would draw from another generator
-    present = follows_present_rules(module)
-    by_layer = not present or adapters_reset_themselves(module)
+    rules = rules_of(module)
+    is_configured = "unconfigured-adapters" not in rules
+    by_layer = not is_configured or adapters_reset_themselves(module)
     # This reads the base weights, so it comes first. It advances the generator only if
     # it supplies the adapters' random values.
     with use_as_global_rng(generator):
         with use_as_global_rng(generator) if by_layer else nullcontext():
-            configured = configured_values(module) if present else {}
+            configured = configured_values(module) if is_configured else {}
         for layer in reversed(list(module.modules())):
             if is_adapter(layer) and not by_layer:
                 continue
@@ -157,7 +155,7 @@ def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
             )
             if callable(reset):
                 reset()
-            if is_adapter(layer) and not follows_earlier_rules(module):
+            if is_adapter(layer) and "adapters-as-plain-layers" not in rules:
                 reset_adapter_layer(layer)
     for name, parameter in module.named_parameters():
         if name in configured:

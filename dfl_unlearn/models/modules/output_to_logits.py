@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core.context_variables import temporarily_set
 from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.models.modules.earlier_rules import follows_earlier_rules
+from dfl_unlearn.models.modules.rules import rules_of
 
 Meaning = Literal["logit", "probability", "number", "target"]
 
@@ -127,7 +127,8 @@ def extract_logits(answer: Any, module: nn.Module) -> Tensor:
         parts = answer
     elif isinstance(answer, tuple | list):
         parts = dict(enumerate(answer))
-    choice = None if follows_earlier_rules(module) else vars(module).get(SELECTED)
+    takes_first = "first-output" in rules_of(module)
+    choice = None if takes_first else vars(module).get(SELECTED)
     if choice is None and FIRST in vars(module):
         choice = 0
     if isinstance(choice, int):
@@ -145,7 +146,7 @@ def extract_logits(answer: Any, module: nn.Module) -> Tensor:
         ]
         if logits is None and len(candidates) == 1:
             logits = candidates[0]
-        elif logits is None and follows_earlier_rules(module):
+        elif logits is None and takes_first:
             logits = parts.get(0)
         elif logits is None and candidates:
             _mark_if_logits_come_first(answer, module)

@@ -17,15 +17,12 @@ from dfl_unlearn.evaluation.refutation import (
     TWIN_METRICS,
     claims_exactness,
 )
+from dfl_unlearn.migrations.release import Version, parse_version, written_by
 from dfl_unlearn.reporting.results.trial import Trial
-from dfl_unlearn.simulation.folder.format_version import (
-    ACCUMULATES,
+from dfl_unlearn.simulation.folder.manifest_entries import (
     NO_CLASS_SCORES,
     PROMPT,
     STATISTICS,
-    Version,
-    parse_version,
-    written_by,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.topology.generators import topologies
@@ -109,7 +106,7 @@ class StoredResult:
     @property
     def reads_texts(self) -> bool:
         """Whether the model is a language model."""
-        is_marked = PROMPT in self.manifest or ACCUMULATES in self.manifest
+        is_marked = PROMPT in self.manifest or "accumulates_gradients" in self.manifest
         return is_marked or self.measures("contains", "truth-ratio")
 
     @property

@@ -49,6 +49,8 @@ from dfl_unlearn.errors import (
     StoreWriteError,
     UnsafeFormatError,
 )
+from dfl_unlearn.migrations.manifests import upgraded_checkpoint
+from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER, stored_ledger_head
 from dfl_unlearn.simulation.folder.topology_and_history import ROUND
@@ -57,7 +59,6 @@ from dfl_unlearn.simulation.training.resumable_state import Array, TrainingSnaps
 _log = logging.getLogger(__name__)
 
 CHECKPOINTS = "ckpt"
-FORMAT = 1
 _STATE, _MANIFEST = "state.safetensors", "manifest.json"
 _NAME = re.compile(r"round-(\d{6,})")
 _LEFTOVER = re.compile(r"round-\d{6,}\.tmp-.*")
@@ -222,7 +223,7 @@ def _write_atomically(
     remove_partial_checkpoints(folder)
     arrays = progress.arrays()
     manifest = {
-        "format": FORMAT,
+        "format": RELEASE,
         "run": folder.name,
         "round": done,
         "training": dict(identity.training),
@@ -338,9 +339,11 @@ def _read_verified(
     rel = f"{CHECKPOINTS}/{place.name}"
     with _reraise_as_corrupt(place):
         known = folder.read_json(f"{rel}/{_MANIFEST}")
-        if known["format"] != FORMAT:
-            raise StoreCorruptError(f"format must be {FORMAT}, got {known['format']}")
-        if known.pop("check", None) != _json_hash(known):
+        is_intact = known.pop("check", None) == _json_hash(known)
+        known = upgraded_checkpoint(known)  # the hash covers the file as it is
+        if known["format"] != RELEASE:
+            raise StoreCorruptError(f"format must be {RELEASE}, got {known['format']}")
+        if not is_intact:
             raise StoreCorruptError(f"{_MANIFEST} does not match its hash")
         if f"round-{known['round']:06d}" != place.name:
             raise StoreCorruptError(

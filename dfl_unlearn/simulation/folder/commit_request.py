@@ -42,8 +42,8 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import sketch
-from dfl_unlearn.simulation.folder.format_version import JOINS, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import overwrite_forgotten_samples
+from dfl_unlearn.simulation.folder.manifest_entries import JOINS, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.trained_run import state_digest
 
@@ -149,14 +149,14 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     at, keep, detail = (coming[_PLAN][key] for key in ("at", "keep", "detail"))
     # The ledger comes first, so that no later crash can refund spent privacy budget.
     _copy_ledger(folder, at, after)
-    for rel, content in coming[_PLAN].get("add", {}).items():  # absent in older folders
+    for rel, content in coming[_PLAN]["add"].items():
         folder.write_bytes(rel, b64decode(content), private=True)
     _copy_state(folder, at, after)
     folder.remove_leftovers()  # may hold states, too
     sums = sketch(folder.read_tensors(FINAL)["params"]).tolist()
     summary = {"format": 1, "state": after["state"], "sums": sums}
     folder.write_json(f"{at}/{SKETCH}", summary, private=True)
-    if remove := coming[_PLAN].get("remove"):  # absent in older folders
+    if remove := coming[_PLAN]["remove"]:
         _unlink(folder, [folder.path(rel) for rel in remove])
     own = folder.read_json(f"{at}/outcome.json")["reference"]
     if config_from_dict(after["training"]).private is not None:

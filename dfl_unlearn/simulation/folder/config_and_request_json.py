@@ -11,13 +11,7 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, tra
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.earlier_aggregation import (
-    aggregation_has_changed,
-    with_legacy_aggregation,
-)
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.simulation.folder.format_version import AGGREGATION
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
@@ -34,10 +28,9 @@ def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
     values: dict[str, Any] = settings_to_dicts(
         config, (trainers, fault_models, schedules)
     )
-    values.pop("legacy_aggregation", None)  # see ``aggregation_entry``
-    if config.schedule is None:  # omitted, as in older folders
+    if config.schedule is None:
         del values["schedule"]
-    if config.device == "cpu":  # omitted, as in older folders
+    if config.device == "cpu":
         del values["device"]
     if not config.local.known:
         values["local"]["use"] = foreign.name_of(config.local)
@@ -56,29 +49,12 @@ def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
             "schedule": _schedule_from_dict(values.get("schedule")),
             "local": _local_steps_from_dict(values["local"]),
             "local_layers": _lists_to_tuples(values.get("local_layers", ())),
-            "faults": _faults_from_dict(
-                values.get("faults", {})
-            ),  # absent in older folders
+            "faults": _faults_from_dict(values["faults"]),
             "record": RecordPlan(**{**record, "parts": frozenset(record["parts"])}),
             "privacy_budget": PrivacyBudget(**values["privacy_budget"]),
-            "clock": NetworkClock(**values.get("clock", {})),  # absent in older folders
+            "clock": NetworkClock(**values["clock"]),
         }
     )
-
-
-def aggregation_entry(config: SimulationConfig, model: FlatModel) -> dict[str, bool]:
-    """Return the manifest's entry that stands for ``legacy_aggregation=False``.
-
-    It is apart from the settings, whose stored form seeds the noise of requests.
-    """
-    corrected = aggregation_has_changed(config, model) and not config.legacy_aggregation
-    return {AGGREGATION: True} if corrected else {}
-
-
-def stored_config(manifest: Mapping[str, Any], model: FlatModel) -> SimulationConfig:
-    """Return a run's configuration, with the aggregation that it was trained with."""
-    config = config_from_dict(manifest["training"])
-    return config if AGGREGATION in manifest else with_legacy_aggregation(config, model)
 
 
 def _check_registered(config: SimulationConfig) -> None:
@@ -167,7 +143,7 @@ def request_from_dict(values: Mapping[str, Any]) -> ForgetRequest:
             "items": tuple(tuple(rows) for rows in values["items"]),
             "peers": tuple(values["peers"]),
             "by_index": "edges" in values,
-            "coalesced": tuple(values.get("coalesced", ())),  # absent in older folders
+            "coalesced": tuple(values.get("coalesced", ())),
             "test_items": tuple(values.get("test_items", ())),
             **{name: _lists_to_tuples(values[name]) for name in _OF_GRAPHS & {*values}},
         }

@@ -20,7 +20,6 @@ from dfl_unlearn._core.dataclass_parsing import (
     declared_settings,
     parse_dataclass_strict,
 )
-from dfl_unlearn._core.settings_serialization import release_defaults
 from dfl_unlearn.data.datasets import Dataset, datasets, is_table
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -34,12 +33,8 @@ from dfl_unlearn.data.float_labels import (
 from dfl_unlearn.data.input_layout import Data, with_one_input
 from dfl_unlearn.data.joined_peers import FIRST, first_peers
 from dfl_unlearn.data.labels import erased_label
-from dfl_unlearn.data.peer_data import (
-    PeerData,
-    count_matching_peer_names,
-    with_sorted_lists,
-)
-from dfl_unlearn.data.poisoning import BackdoorSettings
+from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
+from dfl_unlearn.data.poisoning import BackdoorSettings, plantings
 from dfl_unlearn.data.preprocessing_assumptions import statistics_of, with_statistics
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
@@ -55,13 +50,12 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     source_fingerprint,
     transform_tensors,
 )
-from dfl_unlearn.simulation.folder.format_version import (
+from dfl_unlearn.simulation.folder.manifest_entries import (
     COUNTED,
+    DEFAULTS,
     INPUTS,
-    RECORDS,
     RETAINED,
     STATISTICS,
-    written_by,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
@@ -70,10 +64,7 @@ def data_entry(data: PeerData) -> dict[str, Any]:
     """Return the manifest's data entry; samples are indexed as in ``data.store``."""
     recipe = None if data.recipe is None else dict(data.recipe)
     transform = tensors_digest(transform_tensors(data))
-    from_table = recipe is not None and is_table(recipe["dataset"])
-    current = from_table or data.source_records.listed or data.ids is not None
     return {
-        **({RECORDS: True} if current else {}),
         "recipe": recipe,
         "places": {} if recipe is None else _absolute_paths(recipe),
         "about": {
@@ -164,8 +155,6 @@ def restore_peer_and_class_order(
     """Return the data with the run's peer order, class labels and statistics."""
     data = with_stored_inputs(data, manifest["data"])
     data = with_stored_statistics(data, manifest["data"])
-    if RECORDS not in manifest["data"] and data.source_records.listed:
-        data = with_sorted_lists(data)
     labels = manifest["topology"]["labels"]
     if count_matching_peer_names(data, labels) == data.n == len(labels):
         data = data.arranged(labels)
@@ -182,8 +171,6 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
     options, inferred = _dataset_options(folder, manifest)
     recipe = {**manifest["data"]["recipe"], "dataset_options": options}
     planted, _ = recipe.pop("backdoor", None), recipe.pop("features", None)
-    if RECORDS not in manifest["data"]:
-        recipe = release_defaults(f"partitions {recipe['partition']}", 3) | recipe
     loading = dict(recipe)
     first, order = loading.pop(FIRST, None), None
     if len(loading.get("order") or ()) == first:  # it names only the initial peers
@@ -195,8 +182,8 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
         stated = manifest["data"]["recipe"]["dataset_options"].get("statistics", "test")
         options = {**data.recipe["dataset_options"], "statistics": stated}
         data = replace(data, recipe={**recipe, "dataset_options": options})
-    if planted is not None:
-        settings = parse_dataclass_strict(BackdoorSettings, planted, "manifest.json")
+    for planting in plantings(planted):
+        settings = parse_dataclass_strict(BackdoorSettings, planting, "manifest.json")
         data = settings.into(data)
     return replace(data, labels_counted=bool(data.num_classes)) if inferred else data
 
@@ -218,7 +205,8 @@ def load_source(
     if is_table(name) and options.get("missing") != "impute":
         options["missing"] = "drop"
     count, single = facts["num_classes"], isinstance(options.get("label"), str)
-    if is_table(name) and count and single and not options.get("legacy"):
+    is_typed = is_table(name) and "guessed-types" not in options.get("_rules", ())
+    if is_typed and count and single:
         classes = *(facts["classes"] or range(count)), erased_label(count)
         options |= {"classes": classes, "num_classes": None}
     return datasets.build(name, **options)
@@ -243,22 +231,21 @@ def extract_stored_features(
     return replace_with_features(data, asked, fitted=fitted, reuse_foreign=tolerant)
 
 
-def _release_of_data(manifest: Mapping[str, Any]) -> int:
-    """Return the release whose defaults a run's dataset options rely on."""
-    known = manifest["data"]
-    if not manifest.get("keyed", False):
-        return 1
-    if is_table(known["recipe"]["dataset"]) and STATISTICS not in known:
-        return 2
-    return 7 if RECORDS in known else 3  # a later recipe states what differs from 7
+def complete_recipe(known: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return a data entry's recipe, with the options that it takes for granted."""
+    recipe: dict[str, Any] | None = known["recipe"]
+    if recipe is None or not datasets.is_built_in(recipe["dataset"]):
+        return recipe
+    options = known.get(DEFAULTS, {}) | recipe["dataset_options"]
+    return recipe | {"dataset_options": options}
 
 
 def _dataset_options(
     folder: RunFolder, manifest: Mapping[str, Any]
 ) -> tuple[dict[str, Any], bool]:
-    """Return the dataset's options, and whether version 0.1.0 inferred its classes."""
+    """Return the dataset's options, and whether the labels gave its class count."""
     known = manifest["data"]
-    recipe = known["recipe"]
+    recipe = complete_recipe(known)
     if recipe is None:
         raise MissingInputError(
             "data: must be given for this run, got none; it was trained on "
@@ -266,16 +253,13 @@ def _dataset_options(
             "data=PeerData.from_tensors(...))"
         )
     options = dict(recipe["dataset_options"])
-    kind = f"datasets {recipe['dataset']}"
-    if datasets.is_built_in(recipe["dataset"]):
-        options = release_defaults(kind, _release_of_data(manifest)) | options
     if is_table(recipe["dataset"]) and STATISTICS in known:
         options["statistics"] = known[STATISTICS]["columns"]
     options |= _locate_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):
         return options, False
-    # Version 0.1.0 always derived the number of classes from the largest label.
+    # Without ``about``, only the model shows the number of classes.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
     return options, True
 
@@ -309,7 +293,7 @@ def verified_data(
 
 def data_mismatch_remedy(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
     """Return the remedy for data that are not those of the manifest's data entry."""
-    known, version = manifest["data"], written_by(manifest)
+    known = manifest["data"]
     files = ", ".join(_locate_files(folder, known).values())
     remedy = (
         f"{validate.strip_control_chars(files)} has changed since training: restore "
@@ -317,20 +301,6 @@ def data_mismatch_remedy(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
         if files
         else f"pass the data that the run was trained on, {_describe_data(known)}"
     )
-    is_table = str((known.get("about") or {}).get("name")).startswith("table")
-    is_given_table = not files and STATISTICS in known
-    has_lists = (known["recipe"] or {}).get("partition") == "lists"
-    if version <= (0, 1) and not files and is_table:
-        remedy += "; for a run of version 0.1.0, give from_table legacy=True"
-    elif version <= (0, 2) and is_given_table:
-        remedy += (
-            "; for a run of version 0.2.0, give from_table legacy_cells=True, and the "
-            "partition lists legacy=True"
-        )
-    elif version <= (0, 2) and has_lists:
-        remedy += "; for a run of an earlier version, give the partition legacy=True"
-    if version <= (0, 6) and is_given_table:
-        remedy += "; for a CSV file as 0.6.0 read it, give from_table header='widest'"
     if "features" in (known["recipe"] or {}):
         remedy += (
             "; if samples and extractor are unchanged, another device or batch size "
@@ -347,7 +317,7 @@ def computed_only_here(manifest: Mapping[str, Any]) -> bool:
 
 def _describe_data(known: Mapping[str, Any]) -> str:
     """Describe the training data, as far as the manifest records them."""
-    about = known.get("about")  # absent in folders of version 0.1.0
+    about = known.get("about")
     if about is None:
         return "arrays"
     size = f"{about['rows']} samples of shape {tuple(about['shape'])}"
@@ -390,7 +360,7 @@ def _locate_feature_extractor(
 
 def _locate_files(folder: RunFolder, known: Mapping[str, Any]) -> dict[str, str]:
     """Locate the recipe's files at their stored paths or in a parent of the run."""
-    places = known.get("places", {})  # absent in folders of version 0.1.0
+    places = known["places"]
 
     def candidates(name: str, path: Path) -> Iterator[Path]:
         if name in places:

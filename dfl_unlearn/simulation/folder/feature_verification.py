@@ -28,8 +28,8 @@ from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.commit_request import FINAL
 from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
     request_from_dict,
-    stored_config,
 )
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
@@ -197,7 +197,7 @@ def _verified_by_retraining(
     topology = read_topology(folder, {**manifest, "forgotten": []})
     if data.n != topology.n:
         return None
-    config = stored_config(manifest, model)
+    config = config_from_dict(manifest["training"])
     history = read_round_metrics(folder, config)
     if committed := manifest.get("committed"):
         config = replace(config, rounds=int(committed[0]["round"]))

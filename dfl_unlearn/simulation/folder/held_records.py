@@ -25,7 +25,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.held_data import Layout, ModelWithData, retained_model
 from dfl_unlearn.simulation.folder.config_and_request_json import request_from_dict
-from dfl_unlearn.simulation.folder.format_version import (
+from dfl_unlearn.simulation.folder.manifest_entries import (
     CONTENTS,
     ERASED,
     GRAPH,

@@ -13,12 +13,14 @@ from torch import Tensor, nn
 
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
+from dfl_unlearn.engine.rounds.update_weights import depends_on_scaling
 from dfl_unlearn.errors import (
     DataMismatchError,
     InvalidArgumentError,
     MissingInputError,
     StoreCorruptError,
 )
+from dfl_unlearn.migrations.opened.model_rules import rules_in_effect
 from dfl_unlearn.models.as_model import as_model, is_custom_module
 from dfl_unlearn.models.column_targets import with_column_targets
 from dfl_unlearn.models.flat import FlatModel
@@ -30,25 +32,19 @@ from dfl_unlearn.models.linearized_model import (
     Origin,
     implied_weight_provenance,
 )
-from dfl_unlearn.models.modules.adapters import is_adapter
-from dfl_unlearn.models.modules.earlier_rules import follows_present_rules
-from dfl_unlearn.models.modules.output_to_logits import has_selected_logits
-from dfl_unlearn.models.modules.validation import has_dropout
+from dfl_unlearn.models.modules.rules import Rule, with_module_rules
+from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
-from dfl_unlearn.simulation.folder.earlier_models import (
-    has_corrected_layers,
-    on_remaining_graph,
-    with_stored_module_rules,
+from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
+    request_from_dict,
+    request_to_dict,
 )
 from dfl_unlearn.simulation.folder.feature_verification import read_verified_tensors
-from dfl_unlearn.simulation.folder.format_version import (
-    ACCUMULATES,
+from dfl_unlearn.simulation.folder.manifest_entries import (
     COLUMN,
     CONTENTS,
     GRAPH,
-    INPUTS_CORRECTED,
-    LAYERS,
     NO_CLASS_SCORES,
     PROMPT,
     RULES,
@@ -85,29 +81,17 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
     return start
 
 
-def module_rules_entry(model: FlatModel) -> dict[str, Any]:
-    """Return the manifest's entries for a user's module; see ``earlier_rules``."""
-    prompt: dict[str, Any] = {}
-    if digest := model.prompt_digest():
-        prompt[PROMPT] = digest
-    if model.differs_from_0_6():
-        prompt[INPUTS_CORRECTED] = True
-    if model.accumulates or prompt:
-        return ({ACCUMULATES: True} if model.accumulates else {}) | prompt
-    if not is_custom_module(model) or model.follows_earlier_rules:
-        return {}
-    module = next(model.modules())[1]
-    differs = (
-        model.coupling
-        or model.own_score
-        or has_selected_logits(module)
-        or (model.random and not has_dropout(module))
-        or any(map(is_adapter, module.modules()))
-    )
-    column = {COLUMN: list(model.column_targets)} if model.column_targets else {}
-    corrected = follows_present_rules(module) and has_corrected_layers(module)
-    marks = {LAYERS: corrected, NO_CLASS_SCORES: model.lacks_class_scores}
-    return {RULES: bool(differs), **column, **{k: True for k in marks if marks[k]}}
+def model_entries(model: FlatModel) -> dict[str, Any]:
+    """Return the manifest's entries on how the model reads and scores its samples."""
+    entries = {
+        PROMPT: model.prompt_digest(),
+        COLUMN: list(model.column_targets or ()),
+        NO_CLASS_SCORES: model.lacks_class_scores,
+    }
+    rules = sorted(
+        model.rules - {"accuracy-score", "loss-score"}
+    )  # see ``_as_trained``
+    return {RULES: rules} | {key: value for key, value in entries.items() if value}
 
 
 def graph_entry(model: FlatModel | None) -> dict[str, Any]:
@@ -124,31 +108,63 @@ def read_model(
     model: FlatModel | nn.Module | None,
     data: PeerData,
 ) -> FlatModel:
-    """Rebuild a run's model with its original initial parameters."""
+    """Rebuild a run's model with its rules and its original initial parameters."""
     recipe = manifest["model"]
     start = read_verified_tensors(folder, START, manifest.get("start"))
-    model = with_stored_module_rules(model, manifest, data)
-    if isinstance(model, FlatModel):
-        model = _with_stored_prompt(model, manifest)
-    if isinstance(model, FlatModel) and NO_CLASS_SCORES not in manifest:
-        model = model.with_accuracy_of_0_6()
-    elif isinstance(model, FlatModel):
-        model = model.with_stored_loss_score()
-    model = with_column_targets(model, manifest.get(COLUMN, ()))
+    if unknown := set(manifest[RULES]).difference(get_args(Rule)):
+        raise ValueError(f"the rule {min(unknown)}")
+    rules = rules_in_effect(manifest[RULES], model, data) - {"scaled-aggregation"}
+    model = _as_trained(model, rules, manifest)
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
     else:
         found = _rebuild_plain_model(recipe, model, data)
-    if ACCUMULATES not in manifest:
-        found = found.with_whole_batches()
     if GRAPH in manifest and CONTENTS not in manifest["data"]:
-        found = on_remaining_graph(found, manifest[GRAPH])
-    if "params" not in start:  # version 0.1.0 always initialized at random
-        return (
-            found.starting_from(None)
-            if is_custom_module(found)
-            else found.without_stored_start()
+        found = _on_remaining_graph(found, manifest[GRAPH])
+    found = _with_stored_start(found, start)
+    is_scaled = "scaled-aggregation" in manifest[RULES]
+    if is_scaled and depends_on_scaling(config_from_dict(manifest["training"]), found):
+        return found.with_rules({"scaled-aggregation"})
+    return found
+
+
+def _as_trained(
+    model: FlatModel | nn.Module | None, rules: set[Rule], manifest: Mapping[str, Any]
+) -> FlatModel | nn.Module | None:
+    """Return a user's model with the rules, score and prompt of the run."""
+    if isinstance(model, nn.Module):
+        return with_module_rules(unwrap_module(model), rules) if rules else model
+    if not isinstance(model, FlatModel):
+        return model
+    score: Rule = "loss-score" if NO_CLASS_SCORES in manifest else "accuracy-score"
+    model = model.with_rules({*rules, score})
+    if model.prompt_digest() != manifest.get(PROMPT):
+        raise DataMismatchError(
+            "model: must have the run's prompt, got other tokens around a question; "
+            "pass the tokenizer, template and system message of its training"
         )
+    return with_column_targets(model, manifest.get(COLUMN, ()))
+
+
+def _on_remaining_graph(model: FlatModel, entry: Mapping[str, Any]) -> FlatModel:
+    """Apply the graph requests of a run without ``CONTENTS``, and verify the rest."""
+    if isinstance(model, ModelOnGraph):
+        remaining = model.with_removed([*map(request_from_dict, entry["removed"])])
+        if remaining.graph_fingerprint() == entry["fingerprint"]:
+            return remaining
+    raise DataMismatchError(
+        "model: must be a GNN on the run's graph, got another graph or model; pass "
+        "that of peers_of, with the same owners and node indices. Only the forgotten "
+        "nodes, edges and features may differ"
+    )
+
+
+def _with_stored_start(found: FlatModel, start: Mapping[str, Tensor]) -> FlatModel:
+    """Return the model that begins at the stored parameters, or else at random ones."""
+    if "params" not in start:
+        if is_custom_module(found):
+            return found.starting_from(None)
+        return found.with_rules({"random-start"})
     if found.reads_texts and found.start is not None and found.start.itemsize < 4:
         start = {**start, "params": start["params"].to(found.start)}
     if "origin" not in start:
@@ -158,19 +174,6 @@ def read_model(
     if implied_weight_provenance(found.condition) != origin:
         found = found.starting_from(None)
     return found.starting_from(start["params"], saw=saw)
-
-
-def _with_stored_prompt(model: FlatModel, manifest: Mapping[str, Any]) -> FlatModel:
-    if PROMPT not in manifest:
-        return model.with_inputs_of_0_5()
-    if INPUTS_CORRECTED not in manifest:
-        model = model.with_inputs_of_0_6()
-    if model.prompt_digest() != manifest[PROMPT]:
-        raise DataMismatchError(
-            "model: must have the run's prompt, got other tokens around a question; "
-            "pass the tokenizer, template and system message of its training"
-        )
-    return model
 
 
 def _rebuild_plain_model(

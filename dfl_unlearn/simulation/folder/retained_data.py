@@ -42,6 +42,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     sketch,
 )
 from dfl_unlearn.simulation.folder.data_manifest import (
+    complete_recipe,
     computed_only_here,
     data_mismatch_remedy,
     extract_stored_features,
@@ -59,16 +60,16 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     aligned_with_stored_transform,
     transform_tensors,
 )
-from dfl_unlearn.simulation.folder.format_version import (
-    COUNTED,
-    ERASED,
-    RETAINED,
-    STATISTICS,
-)
 from dfl_unlearn.simulation.folder.held_records import (
     PREFIX,
     contents_entry,
     layout_arrays,
+)
+from dfl_unlearn.simulation.folder.manifest_entries import (
+    COUNTED,
+    ERASED,
+    RETAINED,
+    STATISTICS,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
@@ -224,10 +225,10 @@ def _mismatch_message(
         f"{data_mismatch_remedy(folder, manifest)}. Only forgotten samples may be "
         "overwritten, or deleted"
     )
-    if COUNTED not in known[RETAINED]:  # an earlier release wrote the entry
+    if COUNTED not in known[RETAINED]:  # the layout has no checksums
         message += (
-            " for whole requests, starting with the oldest, and in any way once this "
-            "version has erased the run"
+            " for whole requests, starting with the oldest, and in any way once the "
+            "run is erased"
         )
     if FIRST in (known["recipe"] or ()):
         message += f"; {JOINED_ROWS}"
@@ -271,7 +272,7 @@ def _candidates(
     with suppress(DataError):  # a candidate with samples that the run cannot have had
         for data in restored_candidates(source, layout, encoding, requests):
             if given is None:
-                data = replace(data, recipe=known["recipe"])
+                data = replace(data, recipe=complete_recipe(known))
             yield with_stored_statistics(data, known)
     absent.extend(missing_rows(source, layout).tolist())
 

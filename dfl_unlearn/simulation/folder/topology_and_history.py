@@ -29,7 +29,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
 )
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.simulation.folder.config_and_request_json import request_from_dict
-from dfl_unlearn.simulation.folder.format_version import JOINS
+from dfl_unlearn.simulation.folder.manifest_entries import JOINS
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training.resumable_state import widened
 from dfl_unlearn.topology.graph import Topology

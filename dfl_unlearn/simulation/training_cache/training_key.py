@@ -28,7 +28,7 @@ from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.linearized_model import OWN
 from dfl_unlearn.registry import ADDED_NAMES
-from dfl_unlearn.simulation.folder.format_version import AGGREGATION, COLUMN
+from dfl_unlearn.simulation.folder.manifest_entries import COLUMN, RULES
 from dfl_unlearn.simulation.folder.model_manifest import initialization_tensors
 from dfl_unlearn.simulation.folder.run_io import initial_manifest
 from dfl_unlearn.topology.graph import Topology
@@ -78,7 +78,7 @@ def training_key(
         arithmetic = describe_numerics(model, named)
     facts = [
         [manifest[name] for name in _IDENTITY],
-        [name in manifest for name in (AGGREGATION, COLUMN)],
+        [manifest[RULES], COLUMN in manifest],
         [manifest["data"]["fingerprint"], _data_metadata(data)],
         [model.loss_name, model.l2, tensors_digest(initialization_tensors(model))],
         [arithmetic, kernel, torch.backends.cpu.get_cpu_capability()],

@@ -1,4 +1,4 @@
-"""The column types that earlier versions gave a CSV file, as their stored runs need."""
+"""The column types of a CSV file under the rule ``guessed-types``."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +11,7 @@ from dfl_unlearn.data.formats.csv_numbers import matches
 _NUMBER = r"^[+-]?[\d.,]*\d[\d., ]*([eE][+-]?\d+)?$"
 
 
-def with_legacy_types(
+def with_guessed_types(
     frame: Any,
     written: Mapping[str, Any],
     typed: Any,

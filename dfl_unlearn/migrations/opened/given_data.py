@@ -1,0 +1,55 @@
+"""The data that a user passes again, as earlier releases would have read them.
+
+A folder has only a fingerprint of such data, and often does not say how they were read.
+Each reading is tried, and the fingerprint decides.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from dfl_unlearn.data.peer_data import PeerData, with_sorted_lists
+from dfl_unlearn.data.reading_rules import READERS
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.migrations.manifests import UNSTATED_READING
+
+T = TypeVar("T")
+
+_TABLE_OPTIONS: tuple[dict[str, Any], ...] = (
+    {"header": "widest"},  # up to 0.6.0
+    {"_rules": ["unchecked-cells"]},  # 0.2.0
+    {"_rules": ["guessed-types", "unchecked-cells"]},  # 0.1.0
+)
+
+
+def with_matching_reading(
+    read: Callable[[PeerData], T],
+    data: PeerData,
+    model: object,
+    manifest: Mapping[str, Any],
+) -> T:
+    """Return ``read(data)``, or else ``read`` of the first reading that it accepts."""
+    try:
+        return read(data)
+    except DflUnlearnError:
+        if UNSTATED_READING in manifest["info"]:
+            for other in _other_readings(data, model):
+                with suppress(DflUnlearnError):
+                    return read(other)
+        raise
+
+
+def _other_readings(data: PeerData, model: Any) -> Iterator[PeerData]:
+    if getattr(model, "reads_texts", False):  # up to 0.3.0, each was a test sample
+        yield replace(data, test=model.rows(range(len(model.texts))))
+    lists: list[dict[str, Any]] = [{}]
+    if data.source_records.listed:  # up to 0.2.0, they were sorted
+        yield with_sorted_lists(data)
+        lists.append({"_rules": ["sorted-lists"]})
+    if data not in READERS:
+        return
+    for of_partition in lists:
+        for of_table in _TABLE_OPTIONS:
+            with suppress(DflUnlearnError):
+                yield READERS[data](of_table, of_partition)
