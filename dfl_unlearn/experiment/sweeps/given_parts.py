@@ -13,10 +13,10 @@ from typing import Any
 from torch import Tensor, nn
 
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_2, VERSION_0_3
 from dfl_unlearn.models.modules.embeddings import WAS_SPARSE
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.output_to_logits import FIRST, SELECTED
+from dfl_unlearn.models.modules.rules import RULES_MARK
 from dfl_unlearn.models.modules.running_statistics import WITHOUT_BUFFERS
 from dfl_unlearn.models.modules.unwrapping import WEIGHT_RULES
 from dfl_unlearn.models.zoo import models
@@ -26,8 +26,7 @@ from dfl_unlearn.rng import RngTree
 _MARKS = {
     SELECTED: "selected logits",
     WEIGHT_RULES: "derived weights",
-    VERSION_0_2: "rules of 0.2.0",
-    VERSION_0_3: "rules of 0.3.0",
+    RULES_MARK: "rules",
 }
 """The attributes that we put on a user's module, and the names by which they count."""
 _UNCOUNTED = ("training", FIRST, WITHOUT_BUFFERS, WAS_SPARSE)

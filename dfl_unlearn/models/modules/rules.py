@@ -54,17 +54,17 @@ Rule = Literal[
     "random-start",
 ]
 
-_MARK = "_dfl_unlearn_rules"
+RULES_MARK = "_dfl_unlearn_rules"
 
 
 def with_module_rules(module: nn.Module, rules: Collection[Rule]) -> nn.Module:
     """Return a shallow copy of a module that also follows those rules that fit it."""
     marked = copy.copy(module)
     own = frozenset(rules).intersection(get_args(ModuleRule))
-    vars(marked)[_MARK] = rules_of(module) | own
+    vars(marked)[RULES_MARK] = rules_of(module) | own
     return marked
 
 
 def rules_of(module: nn.Module) -> frozenset[Rule]:
     """Return the rules with which a module is marked."""
-    return frozenset(vars(module).get(_MARK, ()))
+    return frozenset(vars(module).get(RULES_MARK, ()))
