@@ -3,6 +3,7 @@
 import gc
 import weakref
 from dataclasses import replace
+from itertools import pairwise
 
 import networkx as nx
 import numpy as np
@@ -90,6 +91,22 @@ def test_each_chosen_peer_is_retrained_once_and_no_models_are_kept(monkeypatch):
     frame = rank_peers(trained(), peers=["ann", 0, "cat"]).to_frame()
     assert len(results) == 3
     assert frame.equals(everyone.drop(["dan", "bob"]))
+
+
+def test_a_private_ranking_keeps_the_noise_and_finds_the_wrong_labels():
+    digits = dfl.PeerData.load("digits", peers=1)
+    x, y = digits.store.inputs, digits.store.labels
+    cuts = np.cumsum([0, 30, 400, 120, 250, 60])
+    pairs = [(x[a:b], y[a:b]) for a, b in pairwise(cuts)]
+    pairs[3] = pairs[3][0], (pairs[3][1] + 1) % 10
+    data = dfl.PeerData.from_tensors(pairs, test=(x[-300:], y[-300:]))
+    trainer = dfl.DpGossip(epsilon=1)
+    run = dfl.simulate("ring", data, "logistic", trainer=trainer, rounds=30, seed=0)
+    assert rank_peers(run).peers[-1] == 3
+    # Gradients that are clipped to nothing leave the noise alone, which must cancel.
+    noise_only = dfl.DpGossip(clip_norm=1e-9, noise_multiplier=1e9)
+    run = dfl.simulate("ring", data, "logistic", trainer=noise_only, rounds=3, seed=0)
+    assert run.state.params.std() > 1e-3 > 100 * rank_peers(run).distance.max()
 
 
 def test_a_private_run_is_not_charged():
