@@ -53,7 +53,7 @@ def test_operands_and_results_are_rounded(monkeypatch, instructions):
 
 def test_the_precisions_share_neither_cache_entries_nor_identity():
     asked = [{"precision": "full"}, {}, {"batch_size": 3}]
-    found = [features(module(), **options) for options in asked]
+    found = [features(module(), cache=True, **options) for options in asked]
     assert len(list(features_folder().iterdir())) == 3
     assert len({data.feature_map for data in found}) == 3
     assert [data.extractor.value for data in found[:2]] == [
@@ -74,7 +74,6 @@ def test_the_default_leaves_keys_and_stored_settings_unchanged():
     assert stored["data"]["features"] == {
         "use": "a/b",
         "device": "cpu",
-        "cache": True,
         "progress": True,
     }
 

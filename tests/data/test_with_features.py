@@ -156,6 +156,17 @@ def test_only_rows_that_are_new_are_computed(capsys, slow_phases):
     assert work(other_first_row(DIGITS), Counting())[1] == 3 * 8
 
 
+def test_features_of_own_samples_are_cached_only_on_request():
+    pairs = [(DIGITS.local(i).inputs, DIGITS.local(i).labels) for i in range(2)]
+    own = PeerData.from_tensors(pairs, test=(DIGITS.test.inputs, DIGITS.test.labels))
+    features = own.with_features(Counting())
+    assert not features_folder().exists()
+    own.with_features(Counting(), cache=True)
+    Counting.rows = 0
+    assert own.with_features(Counting()).fingerprint() == features.fingerprint()
+    assert Counting.rows < 20  # what was cached on request is still read
+
+
 def test_other_weights_code_or_preprocessing_are_not_read_from_the_cache():
     work(DIGITS, Counting())
     changed = Counting()

@@ -1,4 +1,4 @@
-"""Pruned, weight-normalized and Opacus-wrapped modules train like any other."""
+"""Pruned and weight-normalized modules train like any other; Opacus's are refused."""
 
 import copy
 import pickle
@@ -129,17 +129,14 @@ def test_spectral_norm_is_refused_as_a_hook_too():
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize("inner", [False, True])
-def test_opacus_is_removed_from_a_copy_with_a_warning(inner):
+def test_an_opacus_model_is_refused_with_a_remedy_that_works(inner):
     from opacus import GradSampleModule
 
     module = perceptron()
     expected = descended(copy.deepcopy(module))
     wrapped = GradSampleModule(module)
     wrapped(X).sum().backward()
-    with pytest.warns(UserWarning, match="without Opacus's wrapper.*DpGossip"):
-        run = trained_on_x(module if inner else wrapped)
+    with pytest.raises(UnsupportedModelError, match=r"to_standard_module.*DpGossip"):
+        trained_on_x(module if inner else wrapped)
+    run = trained_on_x(wrapped.to_standard_module())
     torch.testing.assert_close(run.state.params[0], expected)
-    assert run.model.perceptron is not None  # no hook hides its layers
-    wrapped.zero_grad(set_to_none=True)
-    wrapped(X).sum().backward()
-    assert module[0].weight.grad_sample.shape == (8, 5, 6)

@@ -48,15 +48,18 @@ class FeatureCache:
         saw_foreign: Whether a foreign entry was returned, or given to ``write``.
     """
 
-    def __init__(self, key: str | None, *, reuse_foreign: bool = True) -> None:
+    def __init__(
+        self, key: str | None, *, reuse_foreign: bool = True, read_only: bool = False
+    ) -> None:
         """Choose the cache file; a key of None disables caching."""
         self._reuse_foreign, self.saw_foreign = reuse_foreign, False
+        self._read_only = read_only
         self._path = None if key is None else features_folder() / f"{key[:32]}.sqlite"
 
     def read(self, rows: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the cached entries of these samples that pass their checksum."""
         found: dict[bytes, bytes] = {}
-        if self._path is None:
+        if self._path is None or (self._read_only and not self.files()):
             return found
         query = "SELECT value, crc FROM features WHERE row = ?"
         with self._disable_on_error(), closing(_open_database(self._path)) as base:
@@ -73,7 +76,7 @@ class FeatureCache:
     def write(self, entries: Mapping[bytes, bytes], *, foreign: bool = False) -> None:
         """Store entries in a single transaction."""
         self.saw_foreign |= foreign and bool(entries)
-        if self._path is None or not entries:
+        if self._path is None or self._read_only or not entries:
             return
         lines = [(row, x, zlib.crc32(row + x)) for row, x in entries.items()]
         with (

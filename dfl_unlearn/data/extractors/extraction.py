@@ -36,7 +36,7 @@ def extract_features(
     options: FeatureOptions,
     *,
     texts: bool,
-    cache: FeatureCache | None = None,
+    cache: FeatureCache,
 ) -> list[Tensor]:
     """Return float32 features ``(R, K)`` of each part; the first must not be empty."""
     size, device = _batch_size(extractor, options, texts), options.torch_device()
@@ -45,7 +45,6 @@ def extract_features(
     stored = replace(stored, **options.rounding())
     foreign = device.type != "cpu" or size != _batch_size(extractor, stored, texts)
     keys = [sample_hashes(part, texts) for part in parts]
-    cache = cache or FeatureCache(extractor.key if options.cache else None)
     known = cache.read({key for each in keys for key in each})
     missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # by dtype and shape
     for part, named in zip(parts, keys, strict=True):

@@ -59,8 +59,10 @@ class FeatureOptions:
         device: Device that runs the extractor, e.g. ``cuda``. A run folder recomputes
             missing features on the CPU, and accepts the rounding differences of another
             device or batch size. In bfloat16 those can be too large, so extract the
-            features on the GPU again before you open such a run.
-        cache: Whether to cache features in the user's cache folder.
+            features on the GPU with ``cache=True`` before you open such a run.
+        cache: Whether to write features to the user's cache folder, where unlearning
+            does not reach them. None does so only for the built-in public datasets.
+            False does not read that folder either.
         progress: Whether to show progress on standard error.
 
     Example:
@@ -83,14 +85,16 @@ class FeatureOptions:
     precision: Precision = "full"
     batch_size: int | None = None
     device: str = "cpu"
-    cache: bool = True
+    cache: bool | None = None
     progress: bool = True
     own_processing: bool | None = None
 
     def __post_init__(self) -> None:
         """Check the fields."""
         validate.of_type(str, use=self.use, device=self.device)
-        validate.of_type(bool, cache=self.cache, progress=self.progress)
+        validate.of_type(
+            bool, progress=self.progress, **self._specified_options("cache")
+        )
         validate.one_of((None, *get_args(Saw)), saw=self.saw)
         validate.one_of(get_args(Precision), precision=self.precision)
         validate.of_type(str, **self._specified_options("revision"))
@@ -141,7 +145,7 @@ class FeatureOptions:
             name: list(value) if isinstance(value, tuple) else value
             for name, value in self._specified_options(*names).items()
         } | self.rounding()
-        return found if self.cache else {**found, "cache": False}
+        return {**found, "cache": False} if self.cache is False else found
 
     def rounding(self) -> dict[str, Any]:
         """Return the options that determine bfloat16 rounding; none without it."""

@@ -108,7 +108,7 @@ def custom_extractor(
     else:
         network = _wrap_tensor_model(given, options)
     key = None
-    if isinstance(given, nn.Module) and options.cache:
+    if isinstance(given, nn.Module) and options.cache is not False:
         numbers = (
             *given.parameters(),
             *given.buffers(),

@@ -22,6 +22,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.backdoor_trigger import Backdoor
 from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors import random_features
 from dfl_unlearn.data.extractors.cache import FeatureCache, feature_cache_key
 from dfl_unlearn.data.extractors.extraction import extract_features, sample_hashes
@@ -38,12 +39,17 @@ from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
 from dfl_unlearn.data.float_labels import all_batches
 from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
 from dfl_unlearn.data.input_layout import require_one_input
+from dfl_unlearn.data.joined_peers import DESCRIBED
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_row_positions import with_checksums
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
 _TRIGGERED = 2000  # test images to trigger; as many as ``attack-success`` uses
 _CONSTANT = 0.125  # the last feature
+_PUBLIC_DATASETS = (
+    *("breast-cancer", "breast-cancer-unit", "cifar10", "cifar100", "digits"),
+    *("digits-unit", "fashion-mnist", "gaussian-classes", "mnist", "svhn"),
+)
 _FLAT = 1e-5  # relative singular values below this are float32 rounding error
 
 
@@ -104,8 +110,12 @@ def replace_with_features(
     triggered, backdoor = _backdoored_test_images(data)
     batches = [*all_batches(data), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
-    key = extractor.key if options.cache else None
-    cache = FeatureCache(key, reuse_foreign=reuse_foreign)
+    may_store = options.cache or (public is None and _is_public_dataset(data))
+    cache = FeatureCache(
+        None if options.cache is False else extractor.key,
+        reuse_foreign=reuse_foreign,
+        read_only=not may_store,
+    )
     features = extract_features(
         extractor, parts, options, texts=data.texts, cache=cache
     )
@@ -153,6 +163,13 @@ def replace_with_features(
         preprocessing=table,
         records=with_checksums(data),
     )
+
+
+def _is_public_dataset(data: PeerData) -> bool:
+    """Return whether all samples come from a built-in public dataset."""
+    if data.recipe is None or DESCRIBED in data.recipe:
+        return False
+    return data.recipe["dataset"] in map(datasets.built_in_name, _PUBLIC_DATASETS)
 
 
 def _feature_map_hash(

@@ -1,13 +1,12 @@
 """Removal of the wrappers and hooks that libraries put around a module.
 
-Runs copy a module, send it to workers and call it with other parameters. Opacus's hooks
-do not survive that. Nor do pruning and weight normalization, which store each computed
-weight with its autograd graph, or parametrizations, which refuse serialization.
+Runs copy a module, send it to workers and call it with other parameters. Pruning and
+weight normalization do not survive that, since they store each computed weight with its
+autograd graph. Nor do parametrizations, which refuse serialization.
 """
 
 import copy
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
@@ -17,41 +16,30 @@ from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.weight_norm import WeightNorm
 
 from dfl_unlearn._core.torch_deepcopy import detached_attributes
-
-_OPACUS_ATTRIBUTES = (
-    "activations",
-    "autograd_grad_sample_hooks",
-    "ft_compute_sample_grad",
-    "max_batch_len",
-)
+from dfl_unlearn.errors import UnsupportedModelError
 
 
 def unwrap_module(module: nn.Module) -> nn.Module:
-    """Return the module inside ``torch.compile``, data-parallel and Opacus wrappers.
+    """Return the module inside ``torch.compile`` and data-parallel wrappers.
 
-    If it has Opacus's hooks or derived weights, the result is an equivalent copy with
-    the same parameter names. The given module is never modified.
+    If it has derived weights, the result is an equivalent copy with the same parameter
+    names. The given module is never modified.
+
+    Raises:
+        UnsupportedModelError: If Opacus has wrapped or hooked it, or a part of it.
     """
-    private = False
-    while (inside := _wrapped_module(module)) is not None:
-        private, module = private or _is_from_opacus(module), inside
-    hooked = any(any(_opacus_hooks(layer)) for layer in module.modules())
-    if private or hooked:
-        warnings.warn(
-            "model: is trained without Opacus's wrapper and hooks, so they clip and "
-            "noise nothing; for private training use the trainer DpGossip",
-            UserWarning,
-            stacklevel=2,
+    if any(map(_is_prepared_by_opacus, module.modules())):
+        raise UnsupportedModelError(
+            "model: must not be wrapped by Opacus, which would clip and noise nothing "
+            "here, got its wrapper or hooks; pass the wrapper's to_standard_module(), "
+            "and train privately with trainer=DpGossip(epsilon=...)"
         )
-    if not hooked and not any(map(_weight_rules, module.modules())):
+    while (inside := _wrapped_module(module)) is not None:
+        module = inside
+    if not any(map(_weight_rules, module.modules())):
         return module
-    memo = detached_attributes(module)
-    for layer in module.modules():  # a copy of a hook would include its wrapper
-        memo |= {id(hooks[key]): hooks[key] for hooks, key in _opacus_hooks(layer)}
-    found = copy.deepcopy(module, memo)
+    found = copy.deepcopy(module, detached_attributes(module))
     for layer in found.modules():
-        if hooked:
-            _remove_opacus_hooks(layer)
         if rules := _weight_rules(layer):
             _derive_on_access(layer, rules)
     return found
@@ -61,29 +49,23 @@ def _wrapped_module(module: nn.Module) -> nn.Module | None:
     names = ["_orig_mod"]
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         names.append("module")
-    if _is_from_opacus(module):
-        names += ["_module", "module"]
     parts = (getattr(module, name, None) for name in names)
     return next((part for part in parts if isinstance(part, nn.Module)), None)
+
+
+def _is_prepared_by_opacus(layer: nn.Module) -> bool:
+    """Return whether a layer is Opacus's wrapper or has its hooks.
+
+    Its replacement layers, such as ``DPLSTM``, are ordinary modules.
+    """
+    is_wrapper = _is_from_opacus(layer) and hasattr(layer, "to_standard_module")
+    hooks = (*layer._forward_hooks.values(), *layer._backward_hooks.values())
+    return is_wrapper or any(map(_is_from_opacus, hooks))
 
 
 def _is_from_opacus(value: object) -> bool:
     value = value.func if isinstance(value, partial) else value
     return str(getattr(value, "__module__", "")).startswith("opacus.")
-
-
-def _opacus_hooks(layer: nn.Module) -> Iterator[tuple[dict[int, Any], int]]:
-    """Yield the table and the key of each hook that Opacus has put on a layer."""
-    for hooks in (layer._forward_hooks, layer._backward_hooks):
-        yield from ((hooks, key) for key in list(hooks) if _is_from_opacus(hooks[key]))
-
-
-def _remove_opacus_hooks(layer: nn.Module) -> None:
-    vars(layer).pop("autograd_grad_sample_hooks", None)
-    for hooks, key in _opacus_hooks(layer):
-        del hooks[key]
-        for name in _OPACUS_ATTRIBUTES:
-            vars(layer).pop(name, None)
 
 
 WEIGHT_RULES = "_weight_rules"
