@@ -32,6 +32,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.accounting.guarantee_statement import (
     NO_CLAIM,
     SOME_PARAMETERS,
+    VACUOUS_ABOVE,
     GuaranteeStatement,
 )
 from dfl_unlearn.accounting.ledger.entries import (
@@ -72,8 +73,6 @@ NO_LATER_EXCHANGE = "no later exchange of models"
 NOT_REFUTED = "no dependence on the forget set was measured"
 """Name of the assumption that fails when a claim of exactness is refuted."""
 WEAK = "weak: ε > 10"
-VACUOUS_ABOVE = 50
-"""Above this epsilon, an event of probability e^-50 < 10^-21 may become certain."""
 VACUOUS = (
     f"vacuous: ε > {VACUOUS_ABOVE} bounds nothing, since it allows a test that detects "
     "the forget set almost without error"
@@ -190,7 +189,8 @@ class Certificate:
     Attributes:
         status: ``exact``, ``certified``, ``certified_conditional`` or ``heuristic``
             (see ``status_from_assumptions``); ``pending`` until all peers have applied
-            the correction. ``heuristic`` and ``pending`` carry no guarantee.
+            the correction. ``heuristic`` and ``pending`` carry no guarantee. This is
+            what was proven; ``statement.status`` also tells if that is ``vacuous``.
         method: Registered name of the protocol.
         request_id: The forget request.
         group_size: Size of the forget set, or None if not disclosed.
@@ -399,7 +399,7 @@ class Certificate:
             limits=limits,
             has_ended=not violated.isdisjoint((POST_PROCESSING, NO_LATER_EXCHANGE)),
             is_refuted=NOT_REFUTED in violated,
-        )
+        ).at_epsilon(self.epsilon)
 
     @property
     def summary(self) -> tuple[str, str, str]:
@@ -410,6 +410,8 @@ class Certificate:
             head = f"{status} — not a certified (ε,δ) guarantee: {reasons}"
         elif self.status == "pending":
             head = f"{status} — {self.reasons[0]}"
+        elif self.is_vacuous:
+            head = f"{status} — the ε of {self.method} is too large to bound anything"
         else:
             condition = (
                 f"Condition: {'; '.join(self.reasons)}. " if self.reasons else ""
@@ -464,7 +466,7 @@ class Certificate:
     @property
     def is_vacuous(self) -> bool:
         """Whether it states an epsilon that is too large to bound anything."""
-        return (self.epsilon or 0) > VACUOUS_ABOVE
+        return self.statement.is_vacuous
 
     @property
     def covers_before(self) -> bool:
@@ -476,8 +478,9 @@ class Certificate:
         privacy = (
             "" if self.epsilon is None else f", ε={self.epsilon:g}, δ={self.delta:g}"
         )
+        status = self.statement.status
         return validate.strip_control_chars(
-            f"Certificate({self.status}{privacy}, {self.scope}; {self.method} on "
+            f"Certificate({status}{privacy}, {self.scope}; {self.method} on "
             f"{self.request_id})"
         )
 

@@ -1,7 +1,7 @@
 """The words for a guarantee, in every table, legend, summary, ledger and receipt."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dfl_unlearn._core.stats import round_up
 
@@ -11,6 +11,7 @@ STATUSES = (
     NO_CLAIM,
     "heuristic",
     "pending",
+    "vacuous",
     "certified_conditional",
     "certified",
     "exact",
@@ -22,6 +23,8 @@ SCOPE_LIMITS = {
     "transcript": "the token's messages",
 }
 """What a scope covers, if that is less than the final models of all peers."""
+VACUOUS_ABOVE = 50
+"""Above this epsilon, an event of probability e^-50 < 10^-21 may become certain."""
 SOME_PARAMETERS = "part of the model"
 _CONDITIONAL = "certified_conditional"
 
@@ -31,13 +34,13 @@ class GuaranteeStatement:
     """What a result guarantees, apart from the value of its epsilon.
 
     Attributes:
-        status: The certificate's status, ``none`` without one, or "" without a request.
+        status: What holds now. It is the certificate's status, but ``heuristic`` if
+            that has ended or was refuted, and ``vacuous`` if its epsilon bounds
+            nothing. It is ``none`` without a certificate, and "" without a request.
         is_exact: Whether the certificate claims ε = δ = 0, if only under conditions.
         limits: What it covers, if that is less than all peers' whole final models.
         has_ended: Whether it held when it was issued, but not after a later event.
         is_refuted: Whether it is called exact, but still depends on the forget set.
-        is_vacuous: Whether its epsilon bounds nothing. Only figures set it, since a
-            table shows the value and has a note.
 
     Example:
         >>> print(GuaranteeStatement(status="certified_conditional", is_exact=True))
@@ -51,7 +54,6 @@ class GuaranteeStatement:
     limits: tuple[str, ...] = ()
     has_ended: bool = False
     is_refuted: bool = False
-    is_vacuous: bool = False
 
     @classmethod
     def of_status(cls, status: str, scope: str = "joint") -> "GuaranteeStatement":
@@ -72,18 +74,37 @@ class GuaranteeStatement:
             limits=tuple(sorted({x for one in statements for x in one.limits})),
             has_ended=any(x.has_ended for x in statements if x.status == status),
             is_refuted=any(one.is_refuted for one in statements),
-            is_vacuous=any(one.is_vacuous for one in statements),
         )
+
+    def refuted(self) -> "GuaranteeStatement":
+        """Return the statement after a measurement has refuted its exactness."""
+        return replace(self, status="heuristic", is_exact=False, is_refuted=True)
+
+    def at_epsilon(self, epsilon: float | None) -> "GuaranteeStatement":
+        """Return the statement as ``vacuous`` if this epsilon bounds nothing."""
+        if self.holds and (epsilon or 0) > VACUOUS_ABOVE:
+            return replace(self, status="vacuous")
+        return self
 
     @property
     def holds(self) -> bool:
         """Whether it is a guarantee, if only a conditional or a limited one."""
-        return _rank(self.status) >= _rank(_CONDITIONAL) and not self.is_refuted
+        return _rank(self.status) >= _rank(_CONDITIONAL)
+
+    @property
+    def is_vacuous(self) -> bool:
+        """Whether its epsilon is proven, but too large to bound anything."""
+        return self.status == "vacuous"
+
+    @property
+    def has_epsilon(self) -> bool:
+        """Whether its epsilon is proven, however large it is."""
+        return self.holds or self.is_vacuous
 
     @property
     def look(self) -> str:
         """The status whose fill and colour it gets in figures and reports."""
-        if self.is_refuted or self.is_vacuous:
+        if self.is_vacuous:
             return "heuristic"
         return _CONDITIONAL if self.holds and self.limits else self.status
 
@@ -105,13 +126,11 @@ class GuaranteeStatement:
             words += f" for {' and '.join(self.limits)}"
         if self.status == _CONDITIONAL:
             words += ", conditional"
-        if self.is_vacuous:
-            words += ", vacuous"
         return words
 
     def with_epsilon(self, epsilon: float | None) -> str:
         """Return the words, followed by an epsilon if that says more than they do."""
-        if epsilon is None or self.is_exact or not self.holds:
+        if epsilon is None or self.is_exact or not self.has_epsilon:
             return str(self)
         return f"{self}, ε = {round_up(epsilon):g}"
 

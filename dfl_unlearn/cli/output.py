@@ -150,16 +150,13 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
     )
     from dfl_unlearn.unlearning.summary.outcome_summary import forgotten_lines
 
-    certificate = outcome.certificate
     note = outcome_forgetting_note(outcome.label, outcome, table)
     return {
         "request": outcome.request.request_id,
         "forgotten": list(forgotten_lines(outcome).values()),
         "protocol": outcome.label,
         "chosen": dict(outcome.chosen),
-        "certificate": None
-        if certificate is None
-        else json.loads(certificate.to_json()),
+        "certificate": _certificate_json(outcome),
         **({"privacy": privacy._asdict()} if (privacy := outcome.privacy) else {}),
         "guarantee": str(outcome.guarantee),
         "status": outcome.status,
@@ -169,6 +166,17 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         "preparation": outcome.preparation and asdict(outcome.preparation),
         "metrics": [row for row in table.rows if row["peer"] == -1],
     }
+
+
+def _certificate_json(outcome: "Outcome") -> dict[str, Any] | None:
+    """Return an outcome's certificate with the status and epsilon that hold now."""
+    from dfl_unlearn.engine.run_events import REFUTED, without_fault
+
+    fault = REFUTED if outcome.refutation else ""
+    certificate = without_fault(outcome.certificate, fault)
+    if certificate is None:
+        return None
+    return {**json.loads(certificate.to_json()), "status": outcome.guarantee.status}
 
 
 def display_path(path: Path) -> str:

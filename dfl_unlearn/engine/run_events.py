@@ -155,7 +155,7 @@ def current_certificates(
     """
     positions = [k for k, event in enumerate(events) if event.kind == "request"]
     claims = {
-        position: _without_fault(claim, events[position].fault)
+        position: without_fault(claim, events[position].fault)
         for position, claim in zip(positions, issued, strict=True)
     }
     current = []
@@ -231,7 +231,8 @@ def _released_again(
     return replace(claim, **changes) if changes else claim
 
 
-def _without_fault(claim: Certificate | None, fault: str) -> Certificate | None:
+def without_fault(claim: Certificate | None, fault: str) -> Certificate | None:
+    """Return what is left of a certificate with the ``fault`` of a ``RunEvent``."""
     if claim is None or not fault:
         return claim
     correct = Assumption(

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
+from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable

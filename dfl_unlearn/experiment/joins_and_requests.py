@@ -5,7 +5,11 @@ from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.joined_peers import Identities, with_peer_samples
+from dfl_unlearn.data.joined_peers import (
+    Identities,
+    check_not_forgotten,
+    with_peer_samples,
+)
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.engine.callbacks import Callback
@@ -14,6 +18,7 @@ from dfl_unlearn.engine.input_reconciliation import (
     float_labels_to_classes,
     topology_after_request,
 )
+from dfl_unlearn.engine.sample_privacy import refuse_to_end_privacy
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.models.flat import FlatModel
@@ -32,6 +37,7 @@ from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.requests.arrival import check_round, check_undated
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
+from dfl_unlearn.unlearning.support import support_of
 
 
 def check_events(
@@ -50,6 +56,7 @@ def check_events(
         DflUnlearnError: The error of the first such event, with its position.
     """
     config = bind_topology_schedule(experiment.training, topology)
+    is_private = config.private is not None
     for k, event in enumerate(experiment.events):
         try:
             if event.train is not None:
@@ -60,6 +67,7 @@ def check_events(
                     topology, config, event.join or None, name
                 )
                 samples, known = everyone.local(peer), Identities.of(everyone, peer)
+                check_not_forgotten(data, known)
                 data = with_peer_samples(data, samples, topology.labels[-1], known)
             else:
                 assert event.forget is not None
@@ -68,6 +76,12 @@ def check_events(
                 request = _named(event.forget, k).numbered(topology).resolve(data)
                 inputs = event.unlearning, label_of(event.unlearning), topology, model
                 check_before_training(config, request, *inputs, data.num_classes)
+                if is_private and "samples" in (
+                    support_of(event.unlearning).reads or ()
+                ):
+                    if not event.give_up_privacy:
+                        refuse_to_end_privacy(label_of(event.unlearning))
+                    is_private = False
                 topology = topology_after_request(topology, config, request)
                 data = data.without(request)
         except DflUnlearnError as error:
@@ -119,7 +133,7 @@ def apply_events(
             name = label_of(event.unlearning)
             tell(f"request {request.request_id}: unlearning with {name}")
             outcome = unlearn(run, request, event.unlearning, folder=run.folder)
-            run = commit_outcome(outcome)
+            run = commit_outcome(outcome, give_up_privacy=bool(event.give_up_privacy))
     return run
 
 

@@ -6,7 +6,6 @@ everything, and is taken to have read it, unless it reads only through its
 ``ProtocolContext``; see ``WatchedRun``.
 """
 
-import logging
 from dataclasses import replace
 from typing import Any
 
@@ -120,18 +119,6 @@ def charge_samples_read(
             remedy += "; or declare its reads, e.g. reads = {'models', 'rounds'}"
         record_release_without_noise(
             ledger, request_id, EVERYONE, f"{event.protocol} {cause}", remedy
-        )
-
-
-def warn_if_privacy_ends(ledger: PrivacyLedger, event: RunEvent) -> None:
-    """Warn if ``charge_samples_read`` makes the epsilon of this ledger infinite."""
-    if event.may_read("samples") and has_private_account(ledger):
-        logging.getLogger(__name__).warning(
-            "%s %s samples without the noise of private training, which makes the ε "
-            "of every retained sample infinite; %s keep it finite",
-            event.protocol,
-            "may read" if event.reads is None else "reads",
-            KEEP_PRIVACY,
         )
 
 

@@ -11,11 +11,14 @@ from pathlib import Path
 import pytest
 from browser import launched, opened
 
+import dfl_unlearn as dfl
 from dfl_unlearn import cli
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.html.text_formatting import guarantee_badge
 
 DOCS = Path(__file__).parents[2] / "docs"
+
+NEWTON = ("--protocol", "newton-fisher")
 
 
 @pytest.fixture(scope="module")
@@ -153,7 +156,7 @@ def test_the_readme_s_picture_is_drawn_from_the_demo_s_run(finished):
 @pytest.mark.long
 def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     before = (runs / "demo" / "done.json").read_text()
-    words = ("unlearn", "demo", "--runs", runs, "--peer", 5, "--all")
+    words = ("unlearn", "demo", "--runs", runs, "--peer", 5, "--all", *NEWTON)
     assert call(*words, "epsilon=0.5") == 0
     assert "ε = 0.5" in capsys.readouterr().out
     assert (runs / "demo" / "done.json").read_text() == before
@@ -207,7 +210,7 @@ def test_a_budget_shows_what_is_left_and_refuses_what_passes_it(tmp_path, capsys
     )
     assert call("run", file, "--runs", tmp_path, "--no-report", "--quiet") == 0
     where = ("--runs", tmp_path, "--no-reference", "--quiet")
-    words = ("unlearn", "run", *where, "--peer", 1, "--indices")
+    words = ("unlearn", "run", *where, *NEWTON, "--peer", 1, "--indices")
     kept_back = "state_policy=secret_state"  # from which the next request starts
     assert call(*words, "0,1", kept_back, "--commit") == 0
     folder = tmp_path / "run"
@@ -246,7 +249,16 @@ def test_an_outcome_held_for_review_is_shown_and_not_committed(tmp_path, capsys)
     )
     assert call("run", file, "--runs", tmp_path, "--no-report", "--quiet") == 0
     before = (tmp_path / "run" / "manifest.json").read_bytes()
-    words = ("unlearn", "run", "--runs", tmp_path, "--no-reference", "--peer", 1)
+    words = (
+        "unlearn",
+        "run",
+        "--runs",
+        tmp_path,
+        "--no-reference",
+        "--peer",
+        1,
+        *NEWTON,
+    )
     noisy = ("epsilon=0.001", "residual_cap=1.0", "recovery_rounds=0")
     capsys.readouterr()
     assert call(*words, "--indices", 0, *noisy, "--screen", "--commit") == 4
@@ -277,6 +289,55 @@ def test_a_damaged_ledger_is_named_with_its_line(runs, capsys):
     finally:
         place.write_bytes(whole)
     assert call(*words, "--verify") == 0
+
+
+@pytest.mark.parametrize(
+    ("model", "trainer", "method"),
+    [("mlp", "d-sgd", "fast-retrain"), ("logistic", "dp-gossip", "retrain")],
+)
+def test_the_default_protocol_is_exact_and_keeps_privacy(
+    model, trainer, method, tmp_path, capsys
+):
+    data = dfl.PeerData.load("gaussian-classes", peers=4, partition="dirichlet")
+    private = {"trainer": dfl.DpGossip(epsilon=3)} if trainer == "dp-gossip" else {}
+    dfl.simulate("path", data, model, rounds=5, seed=0, folder=tmp_path, **private)
+    words = (
+        "unlearn",
+        tmp_path,
+        "--no-reference",
+        "--commit",
+        "--peer",
+        1,
+        "--indices",
+    )
+    assert call(*words, 0) == 0
+    run = dfl.load_run(tmp_path)
+    assert [(x.method, x.status) for x in run.certificates] == [(method, "exact")]
+    assert call(*words, 1, "epsilon=0.5") == 2
+    assert "--protocol: must be given" in capsys.readouterr().err
+    if private:
+        assert 3 < run.privacy.epsilon < 5
+        assert call(*words, 1, *NEWTON) == 4
+        assert "--give-up-privacy" in capsys.readouterr().err
+        assert dfl.load_run(tmp_path).privacy == run.privacy
+        assert call(*words, 1, *NEWTON, "--give-up-privacy") == 0
+        assert dfl.load_run(tmp_path).privacy.epsilon == float("inf")
+
+
+def test_the_json_of_a_ledger_says_what_holds_now(tmp_path, capsys):
+    data = dfl.PeerData.load("gaussian-classes", peers=4)
+    run = dfl.simulate("path", data, "logistic", rounds=20, seed=0, folder=tmp_path)
+    protocol = dfl.NewtonFisher.preset("own-models")
+    run = dfl.commit_outcome(
+        dfl.unlearn(run, dfl.ForgetRequest.whole_peer(1), protocol)
+    )
+    assert run.ledger.epsilon("peer:1", "public", 1e-5) < 50
+    run = run.train(1)
+    assert run.ledger.epsilon("peer:1", "public", 1e-5) == float("inf")
+    assert (run.ledger.spent("peer:1", "public").values == float("inf")).all()
+    assert call("ledger", tmp_path, "--json") == 0
+    rows = json.loads(capsys.readouterr().out)["run"]
+    assert {(row["status"], row["epsilon"]) for row in rows} == {("heuristic", None)}
 
 
 def test_a_private_run_forgets_by_the_baseline(tmp_path, capsys):
@@ -313,7 +374,7 @@ def test_a_report_is_drawn_again(runs, tmp_path, capsys):
 
 @pytest.mark.long
 def test_a_class_request_and_json(runs, capsys):
-    words = ("unlearn", "demo", "--runs", runs, "--class", 4, "--no-reference")
+    words = ("unlearn", "demo", "--runs", runs, "--class", 4, "--no-reference", *NEWTON)
     assert call(*words, "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert document["certificate"]["status"] == "certified"
@@ -324,7 +385,16 @@ def test_a_class_request_and_json(runs, capsys):
 def test_a_request_from_a_file(runs, tmp_path, capsys):
     file = tmp_path / "request.toml"
     file.write_text('kind = "samples"\npeer = 2\nindices = [0, 3]\nadaptive = true\n')
-    words = ("unlearn", "demo", "--runs", runs, "--request", file, "--no-reference")
+    words = (
+        "unlearn",
+        "demo",
+        "--runs",
+        runs,
+        "--request",
+        file,
+        "--no-reference",
+        *NEWTON,
+    )
     assert call(*words) == 0
     assert "CERTIFIED, CONDITIONAL" in capsys.readouterr().out
 
@@ -339,7 +409,16 @@ def test_several_requests_from_a_file_in_order_or_as_one(tmp_path, capsys):
     file = tmp_path / "requests.toml"
     entry = '[[forget]]\nkind = "samples"\npeer = 2\nindices = '
     file.write_text(f"{entry}[0]\n{entry}[3, 4]\n")
-    words = ("unlearn", "run", "--runs", tmp_path, "--request", file, "--no-reference")
+    words = (
+        "unlearn",
+        "run",
+        "--runs",
+        tmp_path,
+        "--request",
+        file,
+        "--no-reference",
+        *NEWTON,
+    )
     capsys.readouterr()
     assert call(*words, "--json", "--coalesce") == 0
     one = json.loads(capsys.readouterr().out)
@@ -387,10 +466,22 @@ def test_every_kind_is_listed_with_help(kind, capsys):
         ("unlearn demo --peer 1 --indices a,b", 2, "must be comma-separated integers"),
         ("unlearn demo --peer 1 --indices 0,9999", 2, "index 9999 out of range"),
         ("unlearn demo --peer 1 --indices 0,0", 2, "must be unique"),
-        ("unlearn demo --peer 1 --all epsilom=1", 2, "Did you mean 'epsilon'"),
-        ("unlearn demo --peer 1 --all epsilon=0", 2, "epsilon: must be"),
+        (
+            "unlearn demo --protocol newton-fisher --peer 1 --all epsilom=1",
+            2,
+            "Did you mean 'epsilon'",
+        ),
+        (
+            "unlearn demo --protocol newton-fisher --peer 1 --all epsilon=0",
+            2,
+            "epsilon: must be",
+        ),
         ("unlearn demo --peer 1 --all --protocol newton", 2, "'newton-fisher'"),
-        ("unlearn demo --peer 1 --all residual_cap=1e-14", 4, "nothing was sent"),
+        (
+            "unlearn demo --protocol newton-fisher --peer 1 --all residual_cap=1e-14",
+            4,
+            "nothing was sent",
+        ),
         ("unlearn nothing --peer 1 --all", 2, "must be a run folder"),
         ("report demo --figures eps", 2, "--figures: must be png, svg, pdf, gif"),
         ("unlearn demo --peer 3 --fraction 0.2 --screen", 4, "above max_share 10%"),

@@ -784,18 +784,21 @@ REQUESTS = {
         r"UnknownNameError: .*'x' is not registered; .*newton-fisher",
     ),
     "a protocol's unknown field": (
-        ["--class=1", "epslon=1"],
+        ["--class=1", "--protocol=newton-fisher", "epslon=1"],
         r"ConfigError: newton-fisher: epslon: unknown key\. Did you mean 'epsilon'",
     ),
     "epsilon below 0": (
-        ["--class=1", "epsilon=-1"],
+        ["--class=1", "--protocol=newton-fisher", "epsilon=-1"],
         r"ConfigError: .*epsilon: .*got -1",
     ),
     "epsilon of inf": (
-        ["--class=1", "epsilon=inf"],
+        ["--class=1", "--protocol=newton-fisher", "epsilon=inf"],
         r"epsilon: must be finite, got inf",
     ),
-    "delta of 1": (["--class=1", "delta=1.0"], r"delta: must be .*< 1, got 1"),
+    "delta of 1": (
+        ["--class=1", "--protocol=newton-fisher", "delta=1.0"],
+        r"delta: must be .*< 1, got 1",
+    ),
     "a walk that must avoid the hub": (
         HUB,
         r"TopologyError: avoid: every other peer must have a neighbour besides peer 0, "

@@ -52,7 +52,7 @@ class Case:
 
 OWN_MODELS = dfl.NewtonFisher.preset("own-models")
 CASES = {
-    "refuted": Case(Leaky(), "exact, REFUTED", "exact", ("remaining-influence",)),
+    "refuted": Case(Leaky(), "exact, REFUTED", "heuristic", ("remaining-influence",)),
     "one peer": Case(OWN_MODELS, "certified for one peer's model", "certified"),
     "conditional": Case(
         "retrain", "exact, conditional", "certified_conditional", is_own_module=True
@@ -153,7 +153,9 @@ def test_all_places_state_the_same_guarantee(name, tmp_path):
     result = dfl.compare(run, REQUEST, [case.protocol], metrics=case.metrics)
     places = {}
     if not case.later_rounds:
-        assert result.to_frame()["claim"].iloc[-1] == case.status
+        row = result.to_frame().iloc[-1]
+        assert row["claim"] == case.status
+        assert (row.isna()["epsilon"]) == (case.status in ("heuristic", "none"))
         study = dfl.benchmark(
             "path",
             DATA,
@@ -173,7 +175,7 @@ def test_all_places_state_the_same_guarantee(name, tmp_path):
         exported = CliRunner().invoke(app, ["ledger", str(run.folder), "--json"]).output
         rows = [row for rows in json.loads(exported).values() for row in rows]
         stated = {(row["status"], row["guarantee"]) for row in rows}
-        assert stated == {("certified", case.words)}  # files keep the stored status
+        assert stated == {(case.status, case.words)}
     places |= places_of_run(run, tmp_path)
     found = {place: said(text) for place, text in places.items()}
     assert found == dict.fromkeys(places, case.words.lower())

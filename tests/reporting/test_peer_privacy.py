@@ -1,7 +1,6 @@
 """Each peer's privacy, the epsilon by round, and what a later retraining covers."""
 
 import json
-import logging
 import math
 from dataclasses import dataclass, replace
 from functools import cache
@@ -15,6 +14,7 @@ from typer.testing import CliRunner
 import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.run_events import ServedRequests
+from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.results.figure_data import spent_epsilon
 from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 
@@ -88,17 +88,15 @@ def test_the_command_needs_no_data_for_the_table(tmp_path):
 
 
 @pytest.mark.parametrize("owner", ["peer:1", "peer:99"])
-def test_an_account_without_entries_warns(owner, caplog):
+def test_an_account_without_entries_has_no_epsilon(owner):
     budget = dfl.PrivacyBudget(epsilon_max=5)
     ledger = trained(trainer=dfl.DpGossip(epsilon=3), privacy_budget=budget).ledger
-    with caplog.at_level(logging.WARNING):
-        caplog.clear()
-        assert ledger.epsilon("*", "public", 1e-5) == pytest.approx(3, rel=1e-3)
-        assert ledger.remaining(owner, "public") == 5
-        assert not caplog.records
-        assert ledger.epsilon(owner, "public", 1e-5) == 0
-    assert "nothing recorded" in caplog.text
-    assert "privacy_by_peer()" in caplog.text
+    assert ledger.epsilon("*", "public", 1e-5) == pytest.approx(3, rel=1e-3)
+    assert ledger.remaining(owner, "public") == 5
+    with pytest.raises(MissingInputError, match="privacy_by_peer"):
+        ledger.epsilon(owner, "public", 1e-5)
+    with pytest.raises(MissingInputError, match="privacy_by_peer"):
+        ledger.spent(owner, "public")
 
 
 @cache

@@ -13,7 +13,7 @@ from sequences.worlds import ONE_PEER, World
 
 from dfl_unlearn import ForgetRequest, pairwise_epsilon, simulate
 from dfl_unlearn.accounting.certificate import CLAIMED, NEVER_HAD
-from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_without
@@ -136,8 +136,8 @@ class Checker:
         """Check that an account is unbounded once its forget set has bypassed noise."""
         step, claim = self.player.after(sequence), issued.certificate
         owner = f"peer:{issued.request.peers[0]}"
-        spent = step.run.ledger.epsilon(owner, "public", 1e-5, request=world.request_id)
-        if not claim.epsilon or not 0 < spent < math.inf or claim.scope in ONE_PEER:
+        spent = bound(step.run.ledger, owner, 1e-5, world.request_id)
+        if not claim.epsilon or spent == math.inf or claim.scope in ONE_PEER:
             return
         self.counts["claims"] += 1
         twin = self.player.after(sequence, world)
@@ -153,9 +153,7 @@ class Checker:
                 yield "messages without noise, but all messages are covered"
         if step.releases and claim.scope not in (*ONE_PEER, "transcript"):
             owner = f"peer:{outcome.request.peers[0]}"
-            spent = outcome.ledger.epsilon(
-                owner, "public", claim.delta, request=claim.request_id
-            )
+            spent = bound(outcome.ledger, owner, claim.delta, claim.request_id)
             if not 0 < spent <= claim.epsilon * (1 + 1e-3):
                 yield "the ledger and the certificate disagree"
         reference = named_reference(outcome)
@@ -186,11 +184,10 @@ class Checker:
     def _private_ledger(self, sequence, step):
         """Check that a retained sample moves the models by clipped steps alone."""
         run = step.run
-        if run.privacy and run.privacy.epsilon != run.ledger.epsilon(
-            "*", "public", 1e-5
-        ):
+        spent = bound(run.ledger, "*", 1e-5)
+        if run.privacy and run.privacy.epsilon != spent:
             yield "the summary and the ledger disagree"
-        if not 0 < run.ledger.epsilon("*", "public", 1e-5) < math.inf:
+        if spent == math.inf:
             return
         trainers = (step.first.config.trainer, run.config.trainer)
         if min(getattr(trainer, "clip_norm", 1.0) for trainer in trainers) > ROUNDING:
@@ -247,3 +244,11 @@ def named_reference(outcome):
     return simulate(
         run.topology, dataset_like(run, [*parts, test]), run.model, run.config
     )
+
+
+def bound(ledger, owner, delta, request=None):
+    """The public's epsilon of an account; one without entries bounds nothing."""
+    try:
+        return ledger.epsilon(owner, "public", delta, request=request)
+    except MissingInputError:
+        return math.inf

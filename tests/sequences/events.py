@@ -206,7 +206,7 @@ def commit(step, place, *, keep=False):
     if step.outcome is None:
         raise RefusedError("there is no outcome to commit")
     outcome = replace(step.outcome, run=stored(step.outcome.run, place))
-    return commit_outcome(outcome, keep_checkpoints=keep)
+    return commit_outcome(outcome, keep_checkpoints=keep, give_up_privacy=True)
 
 
 def reload(step, place):
@@ -237,7 +237,7 @@ def commit_stale(step, place):
         raise RefusedError("there is no outcome to commit")
     outcome = replace(step.outcome, run=stored(step.outcome.run, place))
     outcome.run.erase()
-    run = commit_outcome(outcome)
+    run = commit_outcome(outcome, give_up_privacy=True)
     assert run.events[-2].kind == "erasure"
     return run
 

@@ -43,7 +43,9 @@ class CommittingPlayer(Player):
             if isinstance(event, Request):
                 step.outcome = event.outcome(stored(before.run, self.place))
                 own = stored(step.outcome.run, self.place)
-                step.run = commit_outcome(replace(step.outcome, run=own))
+                step.run = commit_outcome(
+                    replace(step.outcome, run=own), give_up_privacy=True
+                )
             else:
                 step.run = STEPS[event](before, self.place)
         except Exception as error:  # a fault, unless it is one of the package

@@ -101,6 +101,13 @@ def test_an_epsilon_that_bounds_nothing_is_called_vacuous(samples, vacuous, tmp_
     receipt = outcome.as_run().save(tmp_path / "run").erase().receipt
     for shown in (outcome, outcome.certificate, compared, studied, report, receipt):
         assert ("bounds nothing" in words(shown)) == vacuous
+    claim = "vacuous" if vacuous else "certified"
+    assert (str(outcome.guarantee), outcome.guarantee.holds) == (claim, not vacuous)
+    assert repr(outcome.certificate).startswith(f"Certificate({claim}")
+    by_peer = outcome.as_run().privacy_by_peer().to_frame().iloc[2]
+    for row in (compared.to_frame().iloc[-1], studied.to_frame().iloc[-1], by_peer):
+        assert (row["claim"], row["guarantee"]) == (claim, claim)
+        assert row["epsilon"] == pytest.approx(outcome.certificate.epsilon)
 
 
 def test_private_training_with_hardly_any_noise_says_that_it_bounds_nothing():

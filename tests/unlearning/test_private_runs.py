@@ -34,8 +34,10 @@ from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
 from dfl_unlearn.errors import (
     DflUnlearnError,
     PrivacyBudgetExceededError,
+    RefusedError,
     SensitivityUnprovenError,
 )
+from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.language import Npo, TextSteps
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import methods, unlearners
@@ -79,10 +81,6 @@ def spent(result):
     return result.ledger.epsilon("*", "public", 1e-5)
 
 
-def warnings_in(caplog):
-    return [text for text in caplog.messages if KEEP_PRIVACY in text]
-
-
 def suitable_settings(name):
     """Yield private runs and requests, of which a protocol may take any."""
     method = None if name in unlearners else methods.get(name)
@@ -118,9 +116,7 @@ def suitable_settings(name):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", BUILT_IN)
-def test_a_protocol_prints_the_ledgers_epsilon_and_warns_if_it_is_infinite(
-    name, caplog
-):
+def test_a_protocol_prints_the_ledgers_epsilon(name):
     protocol, errors = name, []
     if name == "graph-eraser":
         protocol = methods.build(name, shards=2)
@@ -129,7 +125,6 @@ def test_a_protocol_prints_the_ledgers_epsilon_and_warns_if_it_is_infinite(
         short = {"base": Npo(**short)} if name == "scope-aware" else short
         protocol = methods.build(name, **short)
     for run, request in suitable_settings(name):
-        caplog.clear()
         try:
             outcome = unlearn(run, request, protocol)
             break
@@ -142,7 +137,7 @@ def test_a_protocol_prints_the_ledgers_epsilon_and_warns_if_it_is_infinite(
     for result in (outcome, outcome.as_run()):
         printed = re.search(r"(?m)^privacy .*?ε = ([\w.]+)", str(result))[1]
         assert float(printed) == round_up(epsilon, 4)
-    assert len(warnings_in(caplog)) == math.isinf(epsilon) == (name not in KEEPING)
+    assert math.isinf(epsilon) == (name not in KEEPING)
 
 
 @dataclass(frozen=True)
@@ -156,23 +151,48 @@ class UndeclaredReader:
 
 
 @pytest.mark.parametrize("direct", [False, True])
-def test_a_users_protocol_warns_by_what_it_read(direct, caplog, monkeypatch):
+def test_a_users_protocol_is_charged_by_what_it_read(direct, monkeypatch):
     register(monkeypatch, {"undeclared-reader": UndeclaredReader})
     outcome = unlearn(trained(), ONE, UndeclaredReader(direct))
     assert outcome.privacy.epsilon == spent(outcome)
-    assert len(warnings_in(caplog)) == math.isinf(spent(outcome)) == direct
+    assert math.isinf(spent(outcome)) == direct
 
 
-def test_the_warning_precedes_the_protocol(monkeypatch, caplog):
-    monkeypatch.setattr(unlearners.get("newton-fisher"), "unlearn", lambda *_: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        unlearn(trained(), ONE, "newton-fisher")
-    assert warnings_in(caplog)
+def test_privacy_ends_in_a_folder_or_an_export_only_if_it_is_given_up(tmp_path):
+    run, file = trained().save(tmp_path / "run"), tmp_path / "models.safetensors"
+    outcome = unlearn(run, REQUESTS[0], "newton-fisher")
+    listed = unlearn(run, REQUESTS, "newton-fisher")
+    for step in (commit_outcome, lambda x: x.export(file, secure=False)):
+        with pytest.raises(RefusedError, match="give_up_privacy=True"):
+            step(outcome)
+    with pytest.raises(RefusedError, match="give_up_privacy=True"):
+        listed.export(file, secure=False)
+    assert not file.exists()
+    assert load_run(run.folder, data=DATA).privacy == run.privacy
+    assert outcome.export(file, secure=False, give_up_privacy=True).exists()
+    run = commit_outcome(outcome, give_up_privacy=True)
+    assert run.privacy.epsilon == math.inf
+    assert commit_outcome(unlearn(run, REQUESTS[1], "newton-fisher")).requests == 2
 
 
-def test_lost_privacy_is_announced_once_and_never_certified(caplog):
+def test_an_event_that_ends_privacy_is_refused_before_training(tmp_path):
+    event = {"forget": {"kind": "peer", "peer": 1}, "unlearning": {"use": "rr-du"}}
+    config = {
+        "topology": {"use": "path", "n": 3},
+        "data": {"use": "gaussian-classes"},
+        "training": {"rounds": 2, "trainer": {"use": "dp-gossip"}},
+        "report": {"html": False, "figures": []},
+    }
+    with pytest.raises(RefusedError, match=r"events\.0: .*give_up_privacy"):
+        run_experiment(read_experiment(config | {"events": [event]}), tmp_path)
+    assert not any(tmp_path.iterdir())
+    events = [event | {"give_up_privacy": True}]
+    run, *_ = run_experiment(read_experiment(config | {"events": events}), tmp_path)
+    assert load_run(run.folder).privacy.epsilon == math.inf
+
+
+def test_lost_privacy_is_never_certified():
     run = unlearn(trained(), REQUESTS, "newton-fisher").as_run().train(1)
-    assert len(warnings_in(caplog)) == 1
     assert [(x.epsilon, x.status) for x in run.ledger.table(owner="*")] == [
         (math.inf, "heuristic")
     ]

@@ -290,7 +290,7 @@ def stored_without_events(run, folder, *steps):
     """Commit requests, and remove what formats 1 to 3 did not store."""
     run = run.save(folder)
     for request, protocol in steps:
-        run = commit_outcome(unlearn(run, request, protocol))
+        run = commit_outcome(unlearn(run, request, protocol), give_up_privacy=True)
     manifest = json.loads((folder / "manifest.json").read_text())
     del manifest["info"]["events"]
     (folder / "manifest.json").write_text(json.dumps(manifest))

@@ -83,7 +83,7 @@ def ledger(
         return
     found = books.rows(owner=owner, observer=observer, delta=delta)
     if common.as_json:
-        print_json({k: [row.to_json() for row in rows] for k, rows in found.items()})
+        print_json({title: list(map(asdict, rows)) for title, rows in found.items()})
         return
     for title, rows in found.items():
         if not rows:

@@ -225,7 +225,7 @@ def _slower_than_retraining(rows: Sequence[Row]) -> list[str]:
 
 
 def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
-    certificate = row.outcome.certificate if row.outcome else None
+    certificate = row.certificate
     return {
         "forgotten": table.what,
         "name": row.method,
@@ -234,7 +234,7 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
             for column in table.printed_columns
         },
         **{name: getattr(row.cost, cost[1], None) for name, cost in _COSTS.items()},
-        "claim": row.drawn_statement,
+        "claim": row.statement,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
         "scope": certificate.scope if certificate else None,
@@ -369,7 +369,7 @@ class _TablePainter:
         bars.append(
             (
                 value,
-                method_bar(colour, row.drawn_statement) if colour else _REFERENCE_FILL,
+                method_bar(colour, row.statement) if colour else _REFERENCE_FILL,
             )
         )
         for end, look in bars:

@@ -12,8 +12,7 @@ from matplotlib.ticker import MaxNLocator
 from numpy.typing import ArrayLike
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
-from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError, RefusedError, UnsupportedRequestError
 from dfl_unlearn.reporting.plots._style import CURVES, GREY, PALE
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker

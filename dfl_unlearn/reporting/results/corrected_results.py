@@ -69,7 +69,7 @@ class StoredResult:
     def claim(self) -> str:
         """The status of the certificate; "" without one."""
         attempt = self.trial.attempt
-        return attempt.claim if attempt and attempt.certificate else ""
+        return attempt.certificate.status if attempt and attempt.certificate else ""
 
     @property
     def is_private(self) -> bool:

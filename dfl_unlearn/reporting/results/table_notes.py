@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import VACUOUS, VACUOUS_ABOVE, Certificate
+from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
+from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.evaluation.training_scores import (
     EPSILON,

@@ -4,7 +4,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.wording import first_few
-from dfl_unlearn.accounting.certificate import VACUOUS
+from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE
 from dfl_unlearn.data.request_description import (
     describe_arrival,
     describe_records,
@@ -51,12 +51,12 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     facts["certificate"] = format_guarantee(outcome)
     if outcome.refutation:
         facts["certificate"] += f". {outcome.refutation}"
+    elif outcome.guarantee.is_vacuous:
+        facts["certificate"] += f"; an ε above {VACUOUS_ABOVE} bounds nothing"
     elif certificate is not None and certificate.status == "certified_conditional":
         # The words of an exact result end with "conditional".
         link = " on" if outcome.guarantee.is_exact else "; conditional on"
         facts["certificate"] += f"{link}: {', '.join(certificate.condition_names)}"
-    if certificate is not None and certificate.is_vacuous:
-        facts["certificate"] += f"; {VACUOUS}"
     if outcome.chosen:
         facts["protocol"] += f" (chosen: {format_settings_line(outcome.chosen)})"
     if (before := run.privacy) is not None:

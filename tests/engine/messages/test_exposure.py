@@ -77,7 +77,7 @@ def test_a_ledger_shows_messages_from_before_beside_what_was_released():
         "peer:3": (0, 1),
         "public": (0, 0),
     }
-    assert rows["peer:2"].epsilon == 0
+    assert rows["peer:2"].epsilon == float("inf")
     assert rows["peer:2"].status == ""
     (both,) = ledger.table(sent=sent, observer="{peer:0,peer:3}")
     assert (both.pre_request, both.releases, both.shared) == (12, 2, True)

@@ -168,10 +168,10 @@ def test_a_vacuous_epsilon_does_not_look_certified(vacuous, plot):
     figure = vacuous.plot(**plot)
     keys = legend_of(figure)
     solid = keys["newton-fisher (certified)"]
-    hollow = keys["newton-fisher (certified, vacuous)"]
+    hollow = keys["newton-fisher (vacuous)"]
     assert solid.get_markerfacecolor() != hollow.get_markerfacecolor()
     assert "ε > 50 bounds nothing" in figure.caption
-    rows = figure.frame().query("guarantee == 'certified, vacuous'")
+    rows = figure.frame().query("guarantee == 'vacuous'")
     assert rows["epsilon"].tolist() == pytest.approx([281])
 
 
@@ -185,7 +185,7 @@ def vacuous():
 @pytest.mark.parametrize("name", ["comparison", "gap-cost"])
 def test_a_comparison_marks_a_vacuous_epsilon(vacuous, name):
     labels = legend_of(vacuous.plot(name=name))
-    assert sum("certified, vacuous" in label for label in labels) == 1
+    assert sum("vacuous" in label for label in labels) == 1
 
 
 def test_private_training_notes_a_weak_delta_and_a_vacuous_epsilon(clipping):

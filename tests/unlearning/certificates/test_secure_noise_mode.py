@@ -153,16 +153,15 @@ def test_secure_visits_share_the_budget(run, certify):
     visits = int(outcome.info["visits"]) - 1
     assert len(entries) == visits + claimed > 2
     spent = outcome.ledger.epsilon("peer:2", "public", 1e-5)
-    assert 1 - 1e-6 < spent <= 1.0
+    assert 1 - 1e-6 < spent <= 1.0 if claimed else spent == float("inf")
     rho = [entry.mechanism.rho for entry in entries]
     if claimed:
         assert rho[0] == pytest.approx(sum(rho[1:]), rel=1e-8)
     # What the certificate shows is one release as costly as all.
     shown = certificate.sensitivity / certificate.noise_std
     assert shown**2 / 2 == pytest.approx(sum(rho), rel=1e-12)
-    assert certificate.rdp == pytest.approx(
-        outcome.ledger.spent("peer:2", "public").values, rel=1e-12
-    )
+    composed = sum(entry.curve.values for entry in entries)
+    assert certificate.rdp == pytest.approx(composed, rel=1e-12)
 
 
 def test_a_given_noise_is_taken_as_it_is(run):

@@ -48,6 +48,7 @@ _MEANING = {
     "hold, for the reasons stated.",
     "pending": "Some peers have not been corrected yet, so there is no guarantee so "
     "far.",
+    "vacuous": "The ε is proven, but too large to bound anything.",
     "none": "This protocol has no certificate. Its effect can only be measured.",
 }
 
@@ -209,7 +210,7 @@ def _certificate_block(
                         f"{row.pre_request or 0:,}",
                         row.exposed,
                         row.releases,
-                        f"{round_up(row.epsilon, 4):g}",
+                        f"{round_up(row.epsilon, 4):g}" if row.releases else "-",
                         f"{row.delta:g}",
                         "no limit"
                         if row.remaining is None
@@ -231,6 +232,8 @@ def _certificate_block(
 
 def _guarantee_line(certificate: Certificate | None, claim: GuaranteeStatement) -> str:
     """Return one line on the guarantee and the adversary it holds against."""
+    if claim.is_vacuous:
+        return f"The guarantee is {VACUOUS}."
     if certificate is None or not claim.holds:
         return "Nothing is guaranteed."
     whom = SEES.get(certificate.scope)
@@ -240,8 +243,7 @@ def _guarantee_line(certificate: Certificate | None, claim: GuaranteeStatement) 
     it = "It" if certificate.status == "certified" else "Under assumptions it"
     if claim.is_exact:
         return f"{it} is indistinguishable from {certificate.reference}{against}."
-    line = f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
-    return f"{line} This is {VACUOUS}." if certificate.is_vacuous else line
+    return f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
 
 
 def _assumptions_line(certificate: Certificate | None) -> str:

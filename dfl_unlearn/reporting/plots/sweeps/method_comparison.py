@@ -142,7 +142,7 @@ def sweep_comparison(
             axes.set_xlabel(titles[k % each], fontsize=small_font_size())
     rows = [row for block in blocks for row in _method_rows(block)]
     runs = [row.runs for row in rows if row.runs]
-    claims = guarantee_keys(row.drawn_statement for row in rows if row.runs)
+    claims = guarantee_keys(row.statement for row in rows if row.runs)
     spread = [spread_key(runs, "run")] if runs else []
     legend_below(figure, [*keys.values(), *claims, *spread])
     add_caption(figure, "The metrics of each method.", *table.notes)
@@ -211,7 +211,7 @@ def _draw_panel(
             _write_note(axes, y, row.text(column))
             continue
         style = MethodStyle(INK, "circle") if row.is_setting else styles[row.method]
-        mark = method_marker(style, row.drawn_statement)
+        mark = method_marker(style, row.statement)
         if (std := row.cells[column.metric].std) and math.isfinite(std):
             low, high = mean - std, mean + std
             if column.unit == "fraction":
@@ -259,6 +259,6 @@ def _frame_rows(blocks: Sequence[Block], columns: Sequence[Column]) -> Rows:
                         "mean": cell.mean,
                         "spread": cell.std,
                         "runs": cell.count,
-                        "claim": row.drawn_statement,
+                        "claim": row.statement,
                         "epsilon": row.epsilon,
                     }

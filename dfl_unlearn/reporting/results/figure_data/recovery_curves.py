@@ -110,7 +110,7 @@ def recovery_of_sweep(
     panels, styles = [], table_styles(table)
     for block, metric in product(selected_blocks(table, where), METRICS):
         lines = tuple(
-            _line_over_seeds(row.method, row.drawn_statement, styles[row.method], seeds)
+            _line_over_seeds(row.method, row.statement, styles[row.method], seeds)
             for row in block.rows
             if (seeds := _curves_by_seed(block, row.method, metric))
         )

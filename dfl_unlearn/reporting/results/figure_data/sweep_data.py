@@ -14,8 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import VACUOUS, VACUOUS_ABOVE
-from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
+from dfl_unlearn.accounting.certificate import VACUOUS
+from dfl_unlearn.accounting.guarantee_statement import (
+    NO_REQUEST,
+    VACUOUS_ABOVE,
+    GuaranteeStatement,
+)
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING, VACUOUS_TRAINING
@@ -415,10 +419,7 @@ class SweepLines:
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
         groups = self.attempts
-        claims = {
-            group: CombinedGuarantee.of(own).for_figures()
-            for group, own in groups.items()
-        }
+        claims = {group: CombinedGuarantee.of(own) for group, own in groups.items()}
         targets = {group: own[0].training_epsilon for group, own in groups.items()}
         if len(set(targets.values())) == 1 or None in targets.values():
             return claims  # one axis must not mix two kinds of epsilon

@@ -120,13 +120,12 @@ def test_lost_means_are_sent_again(borrowed):
     assert len(borrowed[0]) == 7
 
 
-def test_the_ledger_of_a_private_run_charges_the_means(caplog):
+def test_the_ledger_of_a_private_run_charges_the_means():
     private = trained(trainer=dfl.DpGossip(noise_multiplier=2.0))
     assert math.isfinite(dfl.unlearn(private, PEER, "fine-tune").privacy.epsilon)
     outcome = dfl.unlearn(private, PEER, SHORT)
     assert outcome.privacy.epsilon == math.inf
     assert outcome.ledger.public_epsilon("public", 1e-5) == math.inf
-    assert "every retained sample infinite" in caplog.text
 
 
 def test_peers_with_too_few_samples_of_a_class_lend_nothing():

@@ -482,8 +482,9 @@ def test_owners_of_earlier_requests_pay_for_every_later_release():
         outcome = unlearn(run, request, protocol)
         assert outcome.certificate.epsilon == 1.0  # about its own rows
         run = outcome.as_run()
-    spent = [run.ledger.epsilon(f"peer:{i}", "public", 1e-5) for i in range(4)]
-    composed = [1.8349654335, 1.4651699604, 1.0, 0.0]
+    spent = [run.ledger.epsilon(f"peer:{i}", "public", 1e-5) for i in range(3)]
+    assert not run.ledger.table(owner="peer:3")
+    composed = [1.8349654335, 1.4651699604, 1.0]
     assert spent == pytest.approx(composed, abs=2e-10)
     assert run.ledger.epsilon("peer:0", "public", 1e-5, request="r0") == spent[0]
 

@@ -101,7 +101,7 @@ def test_a_folder_keeps_the_rounds_and_their_claim(tmp_path):
 def test_a_kept_record_does_not_hide_an_earlier_request_without_noise(tmp_path):
     run = trained("private, full batches").save(tmp_path)
     outcome = unlearn(run, REQUEST, "at-peer", folder=tmp_path)
-    run = commit_outcome(outcome, keep_checkpoints=True)
+    run = commit_outcome(outcome, keep_checkpoints=True, give_up_privacy=True)
     assert run.record is not None
     for rounds in 0, 1:
         with pytest.raises(SensitivityUnprovenError, match="earlier request"):

@@ -319,10 +319,9 @@ def test_a_weak_epsilon_is_called_weak(run):
 
 def spent(outcome, owner):
     """Epsilon of every request's account of one owner, by the request."""
-    return [
-        outcome.ledger.epsilon(owner, "public", 1e-5, request=f"r{k}")
-        for k in range(outcome.run.requests + 1)
-    ]
+    rows = outcome.ledger.table(owner=owner, observer="public", delta=1e-5)
+    by_request = {row.request: row.epsilon for row in rows}
+    return [by_request.get(f"r{k}", 0) for k in range(outcome.run.requests + 1)]
 
 
 def test_every_request_pays_for_its_own_release(run):
