@@ -66,6 +66,7 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.support import support_of
 
 EPSILONS = (0.5, 1.0, 2.0, 4.0)
 NETWORKS = {
@@ -270,7 +271,7 @@ def trained(settings: Settings, network: str, name: str) -> TrainedRun:
     data = r4_rows(n) if stacked else l6_rows(n)
     if name in DEFAULTS:  # public, as the bounds of Langevin rounds and R2D require
         data = replace(data, norm_bound=1.0)
-    if getattr(protocol, "needs_private", False):
+    if support_of(protocol).needs_private:
         local = LocalSteps(learning_rate=0.3)
         config = replace(config, trainer=PRIVATE, local=local, record=RecordPlan())
     elif isinstance(protocol, AtPeer):

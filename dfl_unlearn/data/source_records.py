@@ -150,7 +150,7 @@ def id_text(value: object) -> str | None:
 def fingerprinted_id(text: str) -> str:
     """Return an id as it enters stored hashes and the stratified split.
 
-    Version 0.3.0 decoded binary ids with losses, and its runs must find their data.
+    A binary id is decoded with losses. Stored fingerprints depend on that.
     """
     if (binary := _BINARY_ID.fullmatch(text)) is None:
         return text

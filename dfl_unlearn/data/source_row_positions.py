@@ -35,7 +35,7 @@ Mask = NDArray[np.bool_]
 
 _EDITED = "rows are counted as they were before forgotten ones left the source"
 _RENUMBERED = (
-    "rows are counted as in the source {}, since version 0.2.0 did not store their "
+    "rows are counted as in the source {}, since the folder does not hold their "
     "positions in training: do not count the rows deleted until then"
 )
 
@@ -88,8 +88,8 @@ def with_checksums(source: Dataset | PeerData) -> SourceRecords:
 class SourceLayout:
     """The position of every sample in the source, before any was deleted there.
 
-    Format 3 has only the first five attributes, and its ``origin`` counts in the
-    training set.
+    A layout without checksums has only the first five attributes, and its ``origin``
+    counts in the training set.
 
     Attributes:
         origin: As in ``PeerData``.
@@ -251,7 +251,7 @@ def _restored_records(
 ) -> tuple[Index, SourceRecords]:
     """Return origin and records; ``rows`` are in the pool, or -1 if forgotten.
 
-    A layout of format 3 has no positions in the source, so the present ones are used.
+    If a layout has no positions in the source, the present ones are used.
     """
     records, origin = with_checksums(source), _training_samples(source)[1]
     slots, tests = _present_tests(source), len(layout.test_owner)
@@ -267,8 +267,8 @@ def _restored_records(
         ids = np.r_[records.ids[origin], records.test_ids[slots], [""]]
     moved = (now[rows] != then)[kept].any() or size != records.rows
     caveat = _EDITED if moved else records.caveat
-    if size in then[~kept]:  # numbered as for format 3, now or at an earlier commit
-        when = "at the first commit or erasure by a later version" if moved else "today"
+    if size in then[~kept]:  # numbered without positions, now or at an earlier commit
+        when = "at the commit or erasure that added checksums" if moved else "today"
         caveat = _RENUMBERED.format(when)
     return then, replace(
         records,

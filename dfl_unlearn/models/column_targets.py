@@ -1,8 +1,8 @@
 """Targets that were given as a column ``(n, 1)``, for a user's loss and metric.
 
 The data store them flat. Each function gets the column back, unless it was written for
-flat targets, which versions up to 0.3.0 passed. A trial on synthetic batches decides,
-so the choice depends on no peer's samples.
+flat targets. A trial on synthetic batches decides, so the choice depends on no peer's
+samples.
 """
 
 import copy

@@ -8,9 +8,7 @@ state that training changes.
 
 import copy
 import logging
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import replace
 from functools import cached_property
 from typing import Any, Protocol, cast, get_args
 
@@ -27,6 +25,11 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
     UnsupportedModelError,
+)
+from dfl_unlearn.models.loss_constants import (
+    check_bounds,
+    constants_over_labels,
+    loss_constants,
 )
 from dfl_unlearn.models.losses import (
     CustomLoss,
@@ -100,10 +103,6 @@ from dfl_unlearn.models.modules.validation import (
 )
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
 from dfl_unlearn.models.sequential.batched_prediction import peer_outputs_on_same_inputs
-from dfl_unlearn.models.sequential.convex_loss_constants import (
-    clipped_gradient_bound,
-    convex_constants,
-)
 from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearLayer,
@@ -113,6 +112,11 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     has_forward_hooks,
     recognize_linear_stack,
     recognize_perceptron,
+)
+from dfl_unlearn.models.state_dicts import (
+    check_constants,
+    check_names_and_shapes,
+    state_dict_with,
 )
 from dfl_unlearn.rng import RngTree
 
@@ -1106,28 +1110,21 @@ class FlatModel:
             (``models/sequential/convex_loss_constants.py`` has the formulas); for a
             model that is not convex at most ``gradient_bound``, by clipping.
         """
-        validate.number(radius=radius, above=0)
-        if clip_norm is not None:
-            validate.number(clip_norm=clip_norm, above=0)
-        if param_norm is not None:
-            validate.number(param_norm=param_norm, above=0)
-        if label_bound is not None:
-            validate.number(label_bound=label_bound, above=0)
+        check_bounds(
+            radius, clip_norm=clip_norm, param_norm=param_norm, label_bound=label_bound
+        )
         if self.convex and self.label_loss is not None:
-            return self._constants_over_labels(radius, clip_norm)
-        if self.convex:
-            return convex_constants(
-                self.loss_name,
-                self.l2,
-                radius,
-                clip_norm=clip_norm,
-                param_norm=param_norm,
-                label_bound=label_bound,
+            columns, is_mean = self.label_columns, self._averages_labels
+            return constants_over_labels(
+                self.label_loss, self.l2, radius, clip_norm, columns, is_mean=is_mean
             )
-        return (
-            {}
-            if clip_norm is None
-            else {"gradient_bound": clipped_gradient_bound(clip_norm)}
+        return loss_constants(
+            self.loss_name if self.convex else None,
+            self.l2,
+            radius,
+            clip_norm,
+            param_norm=param_norm,
+            label_bound=label_bound,
         )
 
     def weakly_convex_constants(self, radius: float) -> Mapping[str, Assumption]:
@@ -1145,28 +1142,6 @@ class FlatModel:
         """
         return {}
 
-    def _constants_over_labels(
-        self, radius: float, clip_norm: float | None
-    ) -> Mapping[str, Assumption]:
-        """Return the constants of a linear model with K labels per sample.
-
-        The Hessian is block diagonal with one block per label, so the smoothness and
-        the Hessian-Lipschitz constant of a single output hold. The gradient has K such
-        parts, and so sqrt(K) times the norm. A mean divides the data term by K.
-        Clipped gradients are not those of a convex function.
-        """
-        assert self.label_loss is not None
-        found = convex_constants(self.label_loss, self.l2, radius)
-        slope = math.inf
-        if bound := found.get("gradient_bound"):
-            power = -0.5 if self._averages_labels else 0.5
-            slope = float(bound.value) * self.label_columns**power
-            note = f"{bound.note}; L times K^{power:g} for K = {self.label_columns}"
-            found["gradient_bound"] = replace(bound, value=slope, note=note)
-        if clip_norm is not None and clip_norm < slope:
-            return {"gradient_bound": clipped_gradient_bound(clip_norm)}
-        return found
-
     def state_dict(self, params: Tensor) -> dict[str, Tensor]:
         """Return a state dict for the module's ``load_state_dict``.
 
@@ -1178,15 +1153,9 @@ class FlatModel:
             names; copies of the running statistics; and the module's other buffers.
         """
         self._check_params(params)
-        module, values = self._module, self.named(params)
+        values = self.named(params)
         values |= self.statistics.read(values, params.dtype)
-        held = [
-            *module.named_parameters(remove_duplicate=False),
-            *module.named_buffers(remove_duplicate=False),
-        ]
-        shared = {id(part): values[name] for name, part in held if name in values}
-        own = {name: shared[id(part)] for name, part in held if id(part) in shared}
-        return {name: own.get(name, part) for name, part in module.state_dict().items()}
+        return state_dict_with(self._module, values)
 
     def from_state_dict(self, state: Mapping[str, Tensor]) -> Tensor:
         """Return the flat vector of a module's ``state_dict``.
@@ -1201,33 +1170,14 @@ class FlatModel:
             InvalidArgumentError: If a name is missing or unknown, a shape differs, or
                 shared parameters or buffers differ from the model's.
         """
-        expected = self._module.state_dict()
-        if set(state) != set(expected):
-            missing = sorted(set(expected) - set(state))
-            unknown = sorted(set(state) - set(expected))
-            raise InvalidArgumentError(
-                "state: must have the names of the model's parameters, got missing "
-                f"{validate.safe_repr(missing)} and unknown "
-                f"{validate.safe_repr(unknown)}; take the state of the same module"
-            )
-        for name, segment in (self.segments | dict(self.statistics.segments)).items():
-            if tuple(state[name].shape) != segment.shape:
-                raise InvalidArgumentError(
-                    f"state: {name} must have the shape {segment.shape}, got "
-                    f"{tuple(state[name].shape)}; take the state of the same module"
-                )
+        segments = self.segments | dict(self.statistics.segments)
+        check_names_and_shapes(state, self._module, segments)
         parts = [
             *map(state.get, self.segments),
             *self.statistics.entries(state).values(),
         ]
         flat = torch.cat([cast(Tensor, part).detach().reshape(-1) for part in parts])
-        for name, value in self.state_dict(flat).items():
-            if not torch.equal(value, state[name].to(value)):
-                raise InvalidArgumentError(
-                    f"state: {name} must equal the model's constant or the parameter "
-                    "it is shared with, got other values; make the model from the "
-                    "module that has them"
-                )
+        check_constants(state, self.state_dict(flat))
         return flat
 
     def _outputs(self, named: Mapping[str, Tensor], features: Tensor) -> Tensor:

@@ -168,8 +168,7 @@ class CustomLoss:
     Attributes:
         signed: Whether it expects -1 and 1 for the classes 0 and 1.
         column: Whether it receives labels ``(B,)`` as ``(B, 1)``.
-        reduction: That of a torch loss, unless it is the plain mean. It is set only
-            then, so that a sweep of version 0.2.0 repeats just these cases.
+        reduction: That of a torch loss, unless it is the plain mean.
         coupling: Why training calls ``of_batch``; "" if that is the mean over the
             samples. ``models.modules.loss_probe`` decides.
         one_at_a_time: Whether a sample's loss is that of a batch of this sample alone,

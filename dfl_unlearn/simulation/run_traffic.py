@@ -36,7 +36,7 @@ def run_traffic(run: "TrainedRun") -> Traffic:
     if unknown:
         _log.warning(
             "traffic: the totals are too low, because the cost of the requests %s is "
-            "unknown: it was erased, or an earlier version did not store it",
+            "unknown: it was erased, or never stored",
             first_few(unknown),
         )
     return replace(traffic, messages=messages, bytes=nbytes, unknown=tuple(unknown))

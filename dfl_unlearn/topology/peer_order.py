@@ -3,7 +3,7 @@
 A NetworkX graph, or a file that lists its vertices, determines the order. Integer names
 are the exception: they are sorted by value in a graph, and in a file if they are
 exactly ``0 .. N-1``. An edge list uses natural sort order, in which ``n2`` precedes
-``n10``. ``order="name"`` selects the order of version 0.1.0.
+``n10``. ``order="name"`` sorts all names by type and value.
 """
 
 import numbers
@@ -38,7 +38,7 @@ def order_by_graph(names: Sequence[Hashable]) -> list[int]:
 
 
 def order_by_name(names: Sequence[Hashable], source: str, *, texts: bool) -> list[int]:
-    """Return each peer's position in ``names``, sorted by type and value as in 0.1.0.
+    """Return each peer's position in ``names``, sorted by type and value.
 
     With ``texts``, strings that spell an integer are sorted as integers.
 

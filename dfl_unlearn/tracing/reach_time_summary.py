@@ -13,7 +13,7 @@ MEASURED = {
 }
 """Trace mode -> the qualifier appended to a statement about influence."""
 UNRECORDED = "unrecorded"
-"""The mode of the metrics that versions up to 0.5.0 stored."""
+"""The mode of stored metrics that do not state theirs."""
 _MODE_WORDS = {
     "exact": "measured (exact)",
     "leave_out": "measured (leave_out)",

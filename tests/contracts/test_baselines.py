@@ -16,6 +16,7 @@ from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import baselines
+from dfl_unlearn.unlearning.support import support_of
 
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=1, indices=[0, 3]),
@@ -37,12 +38,12 @@ def run_for(name, dtype="float32"):
 
 
 def any_served(name):
-    kinds = getattr(baselines.get(name), "kinds", REQUESTS)
+    kinds = support_of(baselines.build(name)).kinds or REQUESTS
     return next(request for kind, request in REQUESTS.items() if kind in kinds)
 
 
 def served(name, kind):
-    kinds = getattr(baselines.get(name), "kinds", None)
+    kinds = support_of(baselines.build(name)).kinds
     if kinds is not None and kind not in kinds:
         pytest.skip(f"{name} serves {', '.join(sorted(kinds))}")
     return REQUESTS[kind]
@@ -83,12 +84,12 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind):
     assert certificate.method == outcome.protocol_name == name
     assert Certificate.from_json(certificate.to_json()) == certificate
     if certificate.status in ("certified", "exact"):
-        assert getattr(baselines.get(name), "claim", None) == certificate.status
+        assert support_of(baselines.build(name)).claim == certificate.status
 
 
 @every_baseline
 def test_a_kind_that_is_not_served_is_refused(name):
-    kinds = getattr(baselines.get(name), "kinds", REQUESTS)
+    kinds = support_of(baselines.build(name)).kinds or REQUESTS
     run = run_for(name)
     for kind in set(REQUESTS) - set(kinds):
         with pytest.raises(UnsupportedRequestError, match=kind):

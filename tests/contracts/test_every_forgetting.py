@@ -34,6 +34,7 @@ from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.support import support_of
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("short_walks")]
 
@@ -48,7 +49,7 @@ PARTICULAR = {("rr-du", "push-sum,arcs"), ("langevin", "dp-gossip")}
 
 
 def request_for(protocol):
-    rows = "samples" in getattr(protocol, "kinds", {"samples"})
+    rows = "samples" in (support_of(protocol).kinds or {"samples"})
     return ROWS if rows else ForgetRequest.whole_peer(OWNER)
 
 

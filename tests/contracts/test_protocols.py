@@ -16,6 +16,7 @@ from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.simulation.trained_run import TrainedRun, state_digest
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols
+from dfl_unlearn.unlearning.support import support_of
 
 pytestmark = pytest.mark.usefixtures("short_walks")
 
@@ -49,7 +50,7 @@ def run():
 
 def served(name, kind):
     """Skip a kind that the protocol says it does not serve."""
-    kinds = getattr(protocols.build(name), "kinds", None)
+    kinds = support_of(protocols.build(name)).kinds
     if kinds is not None and kind not in kinds:
         pytest.skip(f"{name} serves {', '.join(sorted(kinds))}")
     return REQUESTS[kind]
@@ -134,7 +135,7 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
         assert {e.state for e in outcome.ledger.entries} == {"committed"}
         assert {e.status for e in outcome.ledger.entries} == {certificate.status}
     if certificate.status in ("certified", "exact"):
-        assert getattr(protocols.get(name), "claim", None) == certificate.status
+        assert support_of(protocols.build(name)).claim == certificate.status
 
 
 @pytest.mark.matrix
@@ -164,7 +165,7 @@ def test_an_outcome_goes_on_without_the_data(name, kind, run):
 
 @every_protocol
 def test_a_kind_that_is_not_served_is_refused(name, run):
-    kinds = getattr(protocols.build(name), "kinds", REQUESTS)
+    kinds = support_of(protocols.build(name)).kinds or REQUESTS
     for kind in set(REQUESTS) - set(kinds):
         with pytest.raises(UnsupportedRequestError, match=kind):
             unlearn(run, REQUESTS[kind], name)

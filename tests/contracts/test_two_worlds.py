@@ -26,6 +26,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNew
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
+from dfl_unlearn.unlearning.support import support_of
 
 pytestmark = pytest.mark.usefixtures("short_walks")
 
@@ -106,7 +107,7 @@ def test_nothing_published_tells_the_forgotten_rows(name):
     ]
     # An entry that says it can claim has been seen to, or nothing was tested.
     with_epsilon = name == "fine-tune"  # see ``MORE``
-    assert claims or with_epsilon or not getattr(protocol, "claim", None)
+    assert claims or with_epsilon or not support_of(protocol).claim
 
     @settings(max_examples=2, deadline=None, database=None, derandomize=True)
     @given(one=worlds, other=worlds)

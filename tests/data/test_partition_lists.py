@@ -78,7 +78,11 @@ def test_the_indices_of_a_table_are_its_rows(caplog):
 
 def test_a_run_and_an_experiment_of_an_earlier_version_stay_sorted(tmp_path):
     run = simulate(
-        "complete", listed(LISTS, legacy=True), "logistic", rounds=1, folder=tmp_path
+        "complete",
+        listed(LISTS, _rules=["sorted-lists"]),
+        "logistic",
+        rounds=1,
+        folder=tmp_path,
     )
     manifest = json.loads((tmp_path / "manifest.json").read_text())
     del manifest["data"]["recipe"]["legacy"]
@@ -108,7 +112,7 @@ def test_a_benchmark_of_an_earlier_version_gets_more_sorted_cases(tmp_path):
         options = {"protocols": "retrain", "rounds": 1, "seeds": seeds, "peers": 2}
         benchmark("complete", data, request=request, folder=tmp_path, **options)
 
-    run([0], legacy=True)
+    run([0], _rules=["sorted-lists"])
     plan = json.loads((tmp_path / "sweep.json").read_text())
     del plan["earlier_inputs"], plan["base"]["data"]["partition"]["legacy"]
     (tmp_path / "sweep.json").write_text(json.dumps(plan))

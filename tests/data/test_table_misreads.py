@@ -97,7 +97,10 @@ def test_dates_become_categories_only_if_they_are_named(days):
     for one_hot in (True, False):
         with pytest.raises(DataError, match=r"date='day'.*its 60 dates"):
             PeerData.from_table(table, "y", one_hot=one_hot, **RAW)
-    for options in ({"one_hot": ["day"]}, {"one_hot": True, "legacy_cells": True}):
+    for options in (
+        {"one_hot": ["day"]},
+        {"one_hot": True, "_rules": ["unchecked-cells"]},
+    ):
         data = PeerData.from_table(table, "y", **options, **RAW)
         assert data.store.inputs.shape[1] == 61
     assert PeerData.from_table(
@@ -129,7 +132,7 @@ def test_hexadecimal_folder_names_stay_text(tmp_path):
 def test_a_run_of_an_earlier_version_keeps_its_reading(tmp_path):
     table = pd.DataFrame({"code": ["0x0A", "0x1F"] * 30, "y": [0, 1, 1] * 20})
     table.to_csv(file := tmp_path / "t.csv", index=False)
-    data = PeerData.from_table(file, "y", legacy_cells=True, **RAW)
+    data = PeerData.from_table(file, "y", _rules=["unchecked-cells"], **RAW)
     run = simulate("complete", data, "logistic", rounds=1, folder=tmp_path / "run")
     manifest = json.loads((place := run.folder / "manifest.json").read_text())
     del manifest["data"]["recipe"]["dataset_options"]["legacy_cells"]

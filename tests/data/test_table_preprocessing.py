@@ -183,7 +183,7 @@ def test_a_run_of_an_earlier_version_stays_unscaled(tmp_path, blank):
     table, file = patients(), tmp_path / "t.csv"
     table["site"] = ["01"] * 29 + ["02"] * 29 + ["03"] * 2
     file.write_text(table.to_csv(index=False) + blank)
-    data = by_site(file, legacy=True)
+    data = by_site(file, _rules=["guessed-types", "unchecked-cells"])
     assert (data.peer_names, data.own_tests) == (("1", "2", "3"), None)
     assert data.num_classes == (0 if blank else 2)
     assert float(data.store.inputs[:, 1].mean()) > 200

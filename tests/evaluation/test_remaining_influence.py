@@ -64,6 +64,7 @@ from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from dfl_unlearn.unlearning.support import support_of
 
 EDGES = [(0, 1), (1, 2), (2, 3), (3, 4), (1, 3)]
 DATA = blobs([12, 7, 9, 10, 8], features=3, dtype=np.float64)
@@ -166,7 +167,7 @@ def test_every_exact_protocol_leaves_nothing(setting):
         for each in requests()
         if each.kind in ("samples", "class", "peer")
         and each.options in ("", "reentry=rewind_network", "rewind=1.0")
-        and getattr(each.protocol, "claim", None)
+        and support_of(each.protocol).claim
     ]
     with reusing_data():
         for each in sorted(claiming, key=lambda each: each.kind):

@@ -13,6 +13,7 @@ from scipy.stats import norm
 from dfl_unlearn import AtPeer, ForgetRequest, unlearn
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.single_model.interface import methods
+from dfl_unlearn.unlearning.support import support_of
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 
@@ -47,6 +48,7 @@ def certifying(registry):
         and (
             getattr(entry, "claim", None) == "certified"
             or isinstance(getattr(entry, "claim", None), property)  # it depends
+            or (registry is unlearners and support_of(entry()).claim == "certified")
         )
     }
 

@@ -36,7 +36,10 @@ def features(frame, extractor="random", **options):
 def test_a_run_on_an_unscaled_table_opens_without_legacy(
     tmp_path, extractor, committed
 ):
-    then, now = features(table(), extractor, legacy=True), features(table(), extractor)
+    then, now = (
+        features(table(), extractor, _rules=["guessed-types", "unchecked-cells"]),
+        features(table(), extractor),
+    )
     assert then.fingerprint() != now.fingerprint()
     run = simulate("ring", then, "head", rounds=2, folder=tmp_path)
     if committed:

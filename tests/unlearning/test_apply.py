@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.certificates.retain_objective import network_objecti
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.retrain import Retrain
+from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=0)
@@ -278,8 +278,7 @@ def test_a_minimizer_needs_strong_convexity():
 
 
 def test_every_protocol_claims_what_it_can():
-    assert {n: getattr(protocols.get(n), "claim", None) for n in BUILT_IN} == BUILT_IN
-    assert Retrain.claim == "exact"
+    assert {n: support_of(protocols.build(n)).claim for n in BUILT_IN} == BUILT_IN
 
 
 BUILT_IN = {

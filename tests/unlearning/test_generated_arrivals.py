@@ -21,6 +21,7 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.errors import DflUnlearnError, UnsupportedRequestError
 from dfl_unlearn.evaluation.refutation import claims_exactness
+from dfl_unlearn.unlearning.support import support_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -88,8 +89,12 @@ def test_all_dated_requests(setting):
 @pytest.mark.matrix(cover=(), also=["table, four faults"])
 @pytest.mark.parametrize("setting", PAUSED)
 def test_a_seeded_part_of_the_dated_requests(setting):
-    claiming = [each for each in requests() if getattr(each.protocol, "claim", None)]
-    exact = [each for each in claiming if each.plain and each.protocol.claim == "exact"]
+    claiming = [each for each in requests() if support_of(each.protocol).claim]
+    exact = [
+        each
+        for each in claiming
+        if each.plain and support_of(each.protocol).claim == "exact"
+    ]
     counts = check(setting, exact + random.Random(setting).sample(claiming, 12))
     assert counts["exact"] >= 2
 

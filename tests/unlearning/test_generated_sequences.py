@@ -26,6 +26,7 @@ from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
 from dfl_unlearn.unlearning.requests import residual_influence
+from dfl_unlearn.unlearning.support import support_of
 
 SLOW = pytest.mark.slow
 RETRAININGS = ("retrain", "short-retrain", "fast-retrain")
@@ -66,7 +67,7 @@ def test_all_sequences(setting, tmp_path):
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_a_seeded_part_of_the_sequences(setting, tmp_path):
     checker, draws = Checker(Player(setting, tmp_path)), random.Random(setting)
-    claiming = [each for each in requests() if getattr(each.protocol, "claim", None)]
+    claiming = [each for each in requests() if support_of(each.protocol).claim]
     alone = [each for each in requests() if each.plain] + draws.sample(claiming, 15)
     longer = sequences(checker, [*SETTINGS].index(setting), alone)
     longer = [sequence for sequence in longer if sequence[0] in claiming]
@@ -235,7 +236,9 @@ def test_every_registered_protocol_and_claiming_method_takes_part():
     expected = own(unlearners) | {f"at-peer.{name}" for name in claiming}
     expected.add("at-peer.mean_delta")
     assert {each.family for each in requests()} == expected | set(CUSTOM)
-    assert all(each.family in CUSTOM or each.protocol.reads for each in requests())
+    assert all(
+        each.family in CUSTOM or support_of(each.protocol).reads for each in requests()
+    )
 
 
 @pytest.mark.matrix(cover=())

@@ -23,6 +23,7 @@ from dfl_unlearn.unlearning.contracts import protocols
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
+from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 9, 9, 10])
 NEWTON = NewtonFisher()
@@ -273,7 +274,7 @@ def mischarged(outcome):
 @pytest.mark.parametrize("network", ["ring", "complete"])
 def test_who_received_a_release_is_charged_and_nobody_else(name, kind, network):
     run = replace(trained(), topology=load_topology(network, n=4))
-    kinds = getattr(protocols.build(name), "kinds", REQUESTS)
+    kinds = support_of(protocols.build(name)).kinds or REQUESTS
     if kind not in kinds:
         pytest.skip(f"{name} serves {', '.join(sorted(kinds))}")
     outcome = unlearn(run, REQUESTS[kind], name)

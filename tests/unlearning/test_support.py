@@ -49,12 +49,6 @@ def test_an_attribute_of_a_subclass_overrides_the_inherited_record():
     assert (support.kinds, support.claim) == ({"peer"}, "exact")
 
 
-def test_built_in_protocols_still_have_the_released_attributes():
-    assert (NewtonFisher.claim, RrDu.needs) == ("certified", {"training_residual"})
-    assert NewtonFisher(scope="view").noised_only
-    assert not hasattr(Retrain(), "kinds")
-
-
 def test_a_custom_protocol_can_refuse_local_layers_and_statistics(monkeypatch):
     register(monkeypatch, {"particular": Particular})
     config = SimulationConfig(local_layers=("0.bias",))

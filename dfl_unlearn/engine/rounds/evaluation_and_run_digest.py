@@ -61,7 +61,7 @@ class History:
         seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
         simulated_seconds: Simulated time at which the last peer finished (see
             ``engine.messages.simulated_time``), shape ``(E,)``; not part of the digest.
-            None for older runs.
+            None if a run's folder lacks it.
     """
 
     rounds: NDArray[np.int64]

@@ -295,7 +295,7 @@ class AuditResult:
     def from_json(cls, text: str) -> "AuditResult":
         """Parse the output of ``to_json``.
 
-        An audit of format 1 has no claim on mu, and so keeps its verdict.
+        An audit without a claim on mu keeps its verdict.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed, or if
@@ -306,7 +306,7 @@ class AuditResult:
             return _result_from_dict(record, record.pop("format"))
         except SENSELESS as error:
             raise StoreCorruptError(
-                "audit.json: must be an audit of format 1 or 2, got: "
+                "audit.json: must be an audit of a known format, got: "
                 f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
                 "copy"
             ) from error

@@ -55,7 +55,7 @@ def feature_platforms(data: PeerData) -> list[str]:
 
 def stored_platforms(known: Mapping[str, Any]) -> list[str]:
     """Return the platforms that a stored ``info`` or attempt lists."""
-    found = known.get(PLATFORMS, [UNKNOWN])  # absent in older folders
+    found = known.get(PLATFORMS, [UNKNOWN])
     validate.of_type(list, platforms=found)
     return [str(name) for name in found]
 

@@ -105,7 +105,7 @@ def same_features_up_to_rounding(
 ) -> PeerData | None:
     """Return the features in the run's coordinates, or None if they are not its own."""
     known = manifest["data"]
-    source = known.get("source_fingerprint")  # absent in older folders
+    source = known.get("source_fingerprint")
     if source is not None and source != source_fingerprint(data):
         return None
     stored = read_transform(folder, known)

@@ -47,8 +47,8 @@ def records_to_store(
 ) -> ModelWithData | None:
     """Return the run's model with only the retained records; None if it holds none.
 
-    A folder that an earlier version erased does not know which texts it has forgotten.
-    It gets no digest, since that could cover them.
+    A folder that was erased without a digest does not know which texts it has
+    forgotten. It gets none, since that could cover them.
     """
     erased_without_digest = ERASED in manifest and CONTENTS not in manifest["data"]
     if erased_without_digest and run.model.reads_texts:

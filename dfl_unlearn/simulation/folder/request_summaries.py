@@ -31,7 +31,7 @@ def read_summaries(
     """Return the summaries that a folder has, by request id."""
     info = manifest["info"]
     found = {k: RequestSummary(**x) for k, x in info.get(_SUMMARIES, {}).items()}
-    # Format 3 does not tell the rounds of these requests from further training.
+    # The rounds of ``CONTINUED`` requests cannot be told from further training.
     committed = manifest.get("committed", [])[info.get(CONTINUED, 0) :]
     config = config_from_dict(manifest["training"]) if committed else None
     for entry in committed:

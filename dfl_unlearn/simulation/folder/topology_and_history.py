@@ -189,7 +189,7 @@ def read_training_record(
 ) -> TrainingRecord | None:
     """Read the training record, or return None if none was stored.
 
-    ``known`` is its manifest entry, which has no ``digest`` in older folders.
+    ``known`` is its manifest entry, which may lack a ``digest``.
     """
     if known is None:
         return None
@@ -231,7 +231,7 @@ def read_training_record(
         },
     )
     digest = _record_digest(record)
-    if known.get("digest", digest) != digest:  # absent in older folders
+    if known.get("digest", digest) != digest:
         raise StoreCorruptError(
             f"{folder.root}/record: arrays must have the digest "
             f"{validate.safe_repr(known['digest'])[:20]}, got {digest[:16]}...; a file "
@@ -298,7 +298,6 @@ def read_round_metrics(
                     widened(np.array(r["accuracy"], dtype=np.float64), peers),
                     float(r["consensus"]),
                     float(r["seconds"]),
-                    # absent in older folders
                     float(r.get("simulated_seconds", np.nan)),
                 )
                 for done, r in rows.items()

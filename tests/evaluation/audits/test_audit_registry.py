@@ -29,6 +29,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.support import support_of
 
 REQUEST = ForgetRequest.samples(0, [0])
 SIZE = 100
@@ -194,9 +195,6 @@ def test_every_protocol_that_can_certify_has_an_entry():
         name
         for name in unlearners
         if (entry := unlearners.get(name)).__module__.startswith("dfl_unlearn.")
-        and (
-            getattr(entry, "claim", None) == "certified"
-            or isinstance(getattr(entry, "claim", None), property)
-        )
+        and support_of(entry()).claim == "certified"
     }
     assert certifying == {name for name in audits if name in unlearners}

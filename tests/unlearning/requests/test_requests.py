@@ -28,6 +28,7 @@ from dfl_unlearn.unlearning.storage.outcomes import (
     kept_certificate,
     load_outcomes,
 )
+from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(
@@ -201,13 +202,13 @@ def test_a_trial_names_the_state_it_leaves_and_a_commit_does_not(tmp_path, run, 
     trial = unlearn(saved, THREE[0], name, folder=saved.folder)
     (line,) = kept_lines(trial.certificate)
     assert line.startswith(f"pre-request state kept: {own} files of the original run:")
-    assert trial.certificate.status == protocols.get(name).claim
+    assert trial.certificate.status == support_of(protocols.build(name)).claim
     again = unlearn(saved, THREE[2], name, folder=saved.folder)
     assert kept_lines(again.certificate) == [line]  # whatever was tried before
     assert kept_certificate(trial) == trial.certificate
     commit_outcome(trial)
     assert kept_lines(kept_certificate(trial)) == []
-    assert kept_certificate(trial).status == protocols.get(name).claim
+    assert kept_certificate(trial).status == support_of(protocols.build(name)).claim
     in_memory = unlearn(run, THREE[0], name)
     assert kept_lines(in_memory.certificate) == []
     with pytest.raises(MissingInputError, match="got one in memory"):

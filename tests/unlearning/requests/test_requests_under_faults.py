@@ -46,6 +46,7 @@ from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
+from dfl_unlearn.unlearning.support import support_of
 
 PROTOCOLS = {
     "newton-fisher": NewtonFisher(recovery_rounds=2),
@@ -501,7 +502,7 @@ def test_every_way_of_handing_out_reaches_all(how):
 
 @pytest.mark.parametrize("name", unlearners.names())
 def test_every_protocol_is_made_for_faults_or_refused(name):
-    whole = getattr(unlearners.build(name), "kinds", None) == {"peer"}
+    whole = support_of(unlearners.build(name)).kinds == {"peer"}
     run = ring(6, plan_of(models=[MessageLoss(p=0.1)]))
     protocol = unlearners.build(name)
     if "network with faults" in (incompatibility_reasons(run.config)[name] or ""):

@@ -20,7 +20,7 @@ from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, OptimizerKind
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes, run_check
+from dfl_unlearn.unlearning.support import ProtocolSupport, run_check
 
 Loss = Callable[[Tensor, TensorBatch], Tensor]
 """Parameters ``(P,)`` and a batch -> the mean loss over the batch."""
@@ -115,7 +115,7 @@ def optimizer_like(local: LocalSteps, rate: float, *, decay: float) -> LocalOpti
     return LocalOptimizer(kind=kind, learning_rate=rate, weight_decay=decay)
 
 
-class OneModelBaseline(SupportAttributes):
+class OneModelBaseline:
     """A baseline that gives all peers the same model; errors call it ``_name``."""
 
     _name: ClassVar[str]

@@ -46,6 +46,7 @@ from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
     correct_from_owner_data_only,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
@@ -446,12 +447,12 @@ def test_the_token_walk_is_watched_too(run):
     assert outcome.messages.guarded
     bare = unlearn(run, REQUEST, RrDu(hops=5, certify="transcript"))
     assert not bare.messages.guarded
-    assert not RrDu.preset("lamri2026").noised_only
-    assert not RrDu(release_noise_std=0.0).noised_only
+    assert not support_of(RrDu.preset("lamri2026")).noised_only
+    assert not support_of(RrDu(release_noise_std=0.0)).noised_only
 
 
 def test_the_record_must_hold_the_residual_of_the_last_round(run):
-    assert NewtonFisher().needs == frozenset()
+    assert support_of(NewtonFisher()).needs == frozenset()
     plan = RecordPlan.for_protocols(VIEW, NewtonFisher, RrDu)
     assert plan.parts == {"training_residual"}
     assert RecordPlan.for_protocols(NewtonFisher).parts == frozenset()

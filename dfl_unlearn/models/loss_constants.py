@@ -1,0 +1,65 @@
+"""The constants of a model's loss; see ``FlatModel.constants``."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.models.losses import KnownLoss
+from dfl_unlearn.models.sequential.convex_loss_constants import (
+    clipped_gradient_bound,
+    convex_constants,
+)
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
+
+
+def check_bounds(radius: float, **optional: float | None) -> None:
+    """Check that the radius and each given bound are positive."""
+    validate.number(radius=radius, above=0)
+    for name, bound in optional.items():
+        if bound is not None:
+            validate.number(above=0, **{name: bound})
+
+
+def loss_constants(
+    convex_loss: LossName | None,
+    l2: float,
+    radius: float,
+    clip_norm: float | None,
+    **bounds: float | None,
+) -> Mapping[str, Assumption]:
+    """Return the constants of a linear model, or of any other if the loss is None."""
+    if convex_loss is not None:
+        return convex_constants(convex_loss, l2, radius, clip_norm=clip_norm, **bounds)
+    if clip_norm is None:
+        return {}
+    return {"gradient_bound": clipped_gradient_bound(clip_norm)}
+
+
+def constants_over_labels(
+    loss: KnownLoss,
+    l2: float,
+    radius: float,
+    clip_norm: float | None,
+    columns: int,
+    *,
+    is_mean: bool,
+) -> Mapping[str, Assumption]:
+    """Return the constants of a linear model with K labels per sample.
+
+    The Hessian is block diagonal with one block per label, so the smoothness and
+    the Hessian-Lipschitz constant of a single output hold. The gradient has K such
+    parts, and so sqrt(K) times the norm. A mean divides the data term by K.
+    Clipped gradients are not those of a convex function.
+    """
+    found = convex_constants(loss, l2, radius)
+    slope = math.inf
+    if bound := found.get("gradient_bound"):
+        power = -0.5 if is_mean else 0.5
+        slope = float(bound.value) * columns**power
+        note = f"{bound.note}; L times K^{power:g} for K = {columns}"
+        found["gradient_bound"] = replace(bound, value=slope, note=note)
+    if clip_norm is not None and clip_norm < slope:
+        return {"gradient_bound": clipped_gradient_bound(clip_norm)}
+    return found
