@@ -12,7 +12,6 @@ from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
 from dfl_unlearn._core.settings_serialization import stored_fields, stored_options
 from dfl_unlearn.errors import (
     ConfigError,
-    ConfigMismatchError,
     DataMismatchError,
     MissingInputError,
     StoreCorruptError,
@@ -26,7 +25,7 @@ from dfl_unlearn.experiment import (
     run_experiment,
     to_config,
 )
-from dfl_unlearn.experiment.sweeps import Sweep, case_name, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -97,7 +96,6 @@ def test_a_stored_experiment_keeps_a_default_that_is_another_one_by_now():
     assert now.data.fields["statistics"] == "test"
     assert read_experiment(to_config(then)) == then
     assert read_experiment(to_config(now)) == now
-    assert case_name(then) != case_name(now)
 
 
 @pytest.mark.parametrize(("beside", "meant"), [("config.json", True), ("x", False)])
@@ -113,32 +111,6 @@ def test_an_experiment_of_a_later_format_is_refused():
         read_experiment({"format": 7})
 
 
-def test_a_sweep_of_version_0_1_0_gets_more_cases_of_the_same_meaning(tmp_path):
-    base = {
-        "topology": {"use": "ring", "n": 3},
-        "data": {"use": "breast-cancer-unit"},
-        "training": {"rounds": 2},
-    }
-    old = Sweep(
-        base={**base, "data": {"use": "breast-cancer-unit", "statistics": "all"}},
-        axes={"training.rounds": [1, 2]},
-    )
-    place = tmp_path / "old"
-    run_sweep(old, place)
-    plan = json.loads((place / "sweep.json").read_text())
-    del plan["base"]["format"]  # as that version wrote it
-    (place / "sweep.json").write_text(json.dumps(plan))
-
-    again = Sweep(base=base, axes={"training.rounds": [1, 2, 3]})
-    run_sweep(again, place)
-
-    cases = sorted((place / "cases").iterdir())
-    assert len(cases) == 3
-    for case in cases:
-        config = json.loads((case / "config.json").read_text())
-        assert config["data"]["statistics"] == "all"
-
-
 def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
     stored = {
         "use": "fine-tune",
@@ -149,7 +121,7 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
         "noise_placement": "independent",
         "disclose_m": False,
     }
-    last = FineTune(learning_rate="last")
+    last = FineTune(rounds=10, learning_rate="last")
     assert protocol_of(stored) == last
     assert form_of(last) == stored
     assert protocol_of(form_of(FineTune())) == FineTune()
@@ -157,41 +129,6 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
     then = read_stored({"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]})
     assert then.unlearning == (last, FineTune())  # the second was added by a user
     assert read_experiment(to_config(then)) == then
-
-
-@pytest.mark.matrix(cover=())
-@pytest.mark.parametrize("as_object", [False, True])
-def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
-    def sweep(seeds, **fields):
-        base = {
-            "topology": {"use": "ring", "n": 3},
-            "data": {"use": "gaussian-classes", "per_class": 10},
-            "forget": [{"kind": "peer", "peer": 1}],
-            "unlearning": [{"use": "fine-tune", "rounds": 1, **fields}],
-            "evaluation": {"metrics": ["test-accuracy"], "reference": False},
-        }
-        base = read_experiment(base) if as_object else base
-        return Sweep(base=base, axes={"training.rounds": [2]}, seeds=seeds)
-
-    def rates(place):
-        configs = (json.loads(p.read_text()) for p in place.glob("cases/*/config.json"))
-        return [read_stored(c).unlearning[0].learning_rate for c in configs]
-
-    old, new = tmp_path / "old", tmp_path / "new"
-    run_sweep(sweep([0], learning_rate="last"), old)
-    with pytest.raises(ConfigMismatchError, match="learning_rate"):
-        run_sweep(sweep([0]), old)
-    plan = json.loads((old / "sweep.json").read_text())
-    del plan["earlier_defaults"]  # as earlier versions wrote it
-    (old / "sweep.json").write_text(json.dumps(plan | {"format": 1}))
-    for seeds in ([0, 1], [0, 1, 2]):
-        run_sweep(sweep(seeds), old)
-        plan = json.loads((old / "sweep.json").read_text())
-        assert (plan["format"], plan["earlier_defaults"]) == (3, True)
-    assert rates(old) == ["last"] * 3
-    for seeds in ([0], [0, 1]):
-        run_sweep(sweep(seeds), new)
-    assert rates(new) == ["restart"] * 2
 
 
 # --- data and networks in files -------------------------------------------------------
@@ -273,7 +210,7 @@ def test_labels_of_a_run_of_version_0_1_0_mean_what_they_meant(project):
     manifest = json.loads((project / "old/manifest.json").read_text())
     del manifest["data"]["about"], manifest["data"]["places"], manifest["formats"]
     del manifest["data"]["recipe"]["dataset_options"]["num_classes"]
-    (project / "old/manifest.json").write_text(json.dumps(manifest))
+    (project / "old/manifest.json").write_text(json.dumps(manifest | {"format": 1}))
     found = load_run("old")
     assert found.digest == run.digest
     assert found.data.num_classes == 4

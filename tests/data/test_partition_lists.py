@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
-from dfl_unlearn import ForgetRequest, PeerData, benchmark, load_run, simulate, unlearn
+from dfl_unlearn import ForgetRequest, PeerData, load_run, simulate, unlearn
 from dfl_unlearn.errors import DataError
 from dfl_unlearn.experiment import build_parts, read_experiment, read_stored, to_config
 
@@ -76,7 +76,7 @@ def test_the_indices_of_a_table_are_its_rows(caplog):
     assert "8 listed rows are held out" in caplog.text
 
 
-def test_a_run_and_an_experiment_of_an_earlier_version_stay_sorted(tmp_path):
+def test_a_run_of_an_earlier_version_stays_sorted(tmp_path):
     run = simulate(
         "complete",
         listed(LISTS, _rules=["sorted-lists"]),
@@ -85,37 +85,11 @@ def test_a_run_and_an_experiment_of_an_earlier_version_stay_sorted(tmp_path):
         folder=tmp_path,
     )
     manifest = json.loads((tmp_path / "manifest.json").read_text())
-    del manifest["data"]["recipe"]["legacy"]
+    del manifest["data"]["recipe"]["_rules"]
+    manifest |= {"format": 3, "keyed": True}
     (tmp_path / "manifest.json").write_text(json.dumps(manifest))
     for data in (None, listed(LISTS)):
         opened = load_run(tmp_path, data=data)
         assert opened.data.origin.tolist() == [2, 5, 9, 0, 3, 7]
         copy = opened.save(tmp_path.with_name(f"{tmp_path.name}-{data is None}"))
         assert load_run(copy.folder).data.fingerprint() == run.data.fingerprint()
-
-    tables = {"data": {"partition": {"use": "lists", "lists": LISTS}}}
-    stored = to_config(
-        read_experiment({**tables, "topology": {"use": "complete", "n": 2}})
-    )
-    del stored["data"]["partition"]["legacy"]
-    assert build_parts(read_stored(stored))[1].origin.tolist() == [2, 5, 9, 0, 3, 7]
-
-
-@pytest.mark.long
-def test_a_benchmark_of_an_earlier_version_gets_more_sorted_cases(tmp_path):
-    def run(seeds, **legacy):
-        data = {
-            "use": "digits",
-            "partition": {"use": "lists", "lists": LISTS, **legacy},
-        }
-        request = ForgetRequest.samples(0, [0])
-        options = {"protocols": "retrain", "rounds": 1, "seeds": seeds, "peers": 2}
-        benchmark("complete", data, request=request, folder=tmp_path, **options)
-
-    run([0], _rules=["sorted-lists"])
-    plan = json.loads((tmp_path / "sweep.json").read_text())
-    del plan["earlier_inputs"], plan["base"]["data"]["partition"]["legacy"]
-    (tmp_path / "sweep.json").write_text(json.dumps(plan))
-    run([0, 1])
-    firsts = [load_run(case).data.origin[0] for case in tmp_path.glob("cases/*")]
-    assert firsts == [2, 2]

@@ -135,9 +135,8 @@ def test_a_run_of_an_earlier_version_keeps_its_reading(tmp_path):
     data = PeerData.from_table(file, "y", _rules=["unchecked-cells"], **RAW)
     run = simulate("complete", data, "logistic", rounds=1, folder=tmp_path / "run")
     manifest = json.loads((place := run.folder / "manifest.json").read_text())
-    del manifest["data"]["recipe"]["dataset_options"]["legacy_cells"]
-    del manifest["data"]["records"]
-    place.write_text(json.dumps({**manifest, "format": 3}))
+    del manifest["data"]["recipe"]["dataset_options"]["_rules"]
+    place.write_text(json.dumps({**manifest, "format": 3, "keyed": True}))
     assert set(load_run(run.folder).data.store.inputs[:, 0].tolist()) == {10, 31}
 
 
@@ -268,25 +267,18 @@ def test_a_title_with_the_name_of_the_label_is_no_header(text, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "header", "rows", "stored"),
+    ("text", "header", "rows"),
     [
-        (SPAM, "checked", 12, {"header": "checked"}),
-        (SPAM, "widest", 11, {}),
-        (SPAM.replace(",\n", "\n"), "checked", 12, {}),
-        ("0.5,ham\n" + SPAM.replace(",\n", "\n"), "widest", 12, {}),
+        (SPAM, "checked", 12),
+        (SPAM, "widest", 11),
+        (SPAM.replace(",\n", "\n"), "checked", 12),
+        ("0.5,ham\n" + SPAM.replace(",\n", "\n"), "widest", 12),
     ],
 )
-def test_a_run_states_its_header_only_if_0_6_finds_another(
-    text, header, rows, stored, tmp_path
-):
+def test_a_stored_run_finds_the_same_header(text, header, rows, tmp_path):
     (path := tmp_path / "t.csv").write_text(text)
     data = PeerData.from_table(path, "spam", header=header, **RAW)
     run = simulate("complete", data, "logistic", rounds=1, folder=tmp_path / "run")
-    manifest = json.loads((run.folder / "manifest.json").read_text())
-    options = {"file": str(path), "label": "spam", "statistics": "none"}
-    options |= {"test_share": 0, **stored}
-    assert manifest["data"]["recipe"]["dataset_options"] == options
-    assert manifest["format"] == (8 if stored else 4)
     opened = load_run(run.folder).data
     assert len(opened.store) == rows
-    assert opened.recipe["dataset_options"].get("header") == stored.get("header")
+    assert opened.recipe["dataset_options"]["header"] == header

@@ -17,8 +17,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import DataError, InvalidArgumentError
-from dfl_unlearn.experiment import read_experiment, read_stored, to_config
-from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
+from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 NUMBERS = ["age", "fat"]
@@ -158,9 +157,6 @@ def test_a_run_keeps_its_statistics_when_forgotten_rows_are_deleted(
     options = {"missing": "impute", "one_hot": True}
     data = by_site(file if in_file else table, **options)
     run = simulate("ring", data, "logistic", rounds=2, folder=tmp_path / "run")
-    assert (
-        json.loads((run.folder / "manifest.json").read_text())["format"] == 3 + in_file
-    )
     if in_file:
         assert (
             load_run(run.folder).data.recipe["dataset_options"]["statistics"] == "test"
@@ -191,8 +187,8 @@ def test_a_run_of_an_earlier_version_stays_unscaled(tmp_path, blank):
     simulate("ring", data, model, config, folder=tmp_path / "run")
     place = tmp_path / "run" / "manifest.json"
     manifest = json.loads(place.read_text())
-    del manifest["data"]["recipe"]["dataset_options"]["legacy"]
-    place.write_text(json.dumps(manifest))
+    del manifest["data"]["recipe"]["dataset_options"]["_rules"]
+    place.write_text(json.dumps(manifest | {"format": 2, "keyed": True}))
     assert load_run(place.parent).data.fingerprint() == data.fingerprint()
     if not blank:
         given = load_run(place.parent, data=by_site(table))
@@ -203,26 +199,6 @@ def test_a_stored_experiment_keeps_its_meaning():
     data = {"use": "table", "file": "t.csv", "label": "ill"}
     now = read_experiment({"data": {**data, "statistics": {"age": [50, 10]}}})
     assert read_experiment(to_config(now)) == now
-    stored = to_config(now)
-    del stored["data"]["statistics"], stored["data"]["legacy"]
-    assert read_stored(stored).data.fields["legacy"]
-
-
-@pytest.mark.long
-def test_a_sweep_of_an_earlier_version_gets_more_unscaled_cases(tmp_path):
-    patients().to_csv(tmp_path / "t.csv", index=False)
-    data = {"use": "table", "file": str(tmp_path / "t.csv"), "label": "ill"}
-    base = {"topology": {"use": "ring", "n": 3}, "data": {**data, "peer": "site"}}
-    earlier = {"legacy": True, "legacy_cells": True, "statistics": "none"}
-    old = {**base, "data": {**base["data"], **earlier}}
-    run_sweep(Sweep(base=old, axes={"training.rounds": [1]}), place := tmp_path / "old")
-    plan = json.loads((place / "sweep.json").read_text())
-    for key in earlier:
-        del plan["base"]["data"][key]
-    (place / "sweep.json").write_text(json.dumps(plan))
-    run_sweep(Sweep(base=base, axes={"training.rounds": [1, 2]}), place)
-    cases = [json.loads(x.read_text()) for x in place.glob("cases/*/config.json")]
-    assert [case["data"]["legacy"] for case in cases] == [True, True]
 
 
 def test_an_experiment_file_chooses_the_input_columns():

@@ -117,7 +117,6 @@ NOT_COMPARED = {
     "device": "it needs a GPU; see test_device.py",
     "threads": "it affects only the last bits",
     "patience": "it only chooses the number of rounds",
-    "legacy_aggregation": "it restores faults; see rounds/test_update_weights.py",
     **dict.fromkeys(
         ("record", "evaluate_every", "evaluate_rows", "privacy_budget", "clock"),
         "it does not affect synchronous rounds",

@@ -45,7 +45,6 @@ VALUES = {
     "patience": 2,
     "local_layers": ("3",),
     "evaluate_rows": 50,
-    "legacy_aggregation": True,
     "learning_rate": 0.02,
     "batch_size": 5,
     "optimizer": "adam",

@@ -1,6 +1,5 @@
 """Graph requests go through the same calls as requests for samples."""
 
-import json
 from dataclasses import replace
 from itertools import pairwise
 
@@ -204,7 +203,6 @@ def test_an_erased_run_opens_without_the_forgotten_nodes_but_needs_the_rest(tmp_
     folder = tmp_path / "run"
     committed = commit_outcome(unlearn(network(folder=folder), NODES, "retrain"))
     assert "that graph requests name" in committed.erase().receipt
-    assert json.loads((folder / "manifest.json").read_text())["format"] == 8
     expected = unlearn(committed, EDGES, "retrain").state.params
     for graph in (other_world(), apply_request(GRAPH, NODES)[0]):
         loaded = load_run(folder, **inputs(graph))

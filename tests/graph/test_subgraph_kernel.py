@@ -1,6 +1,5 @@
 """A peer computes only its own part of the graph, with the results of the whole."""
 
-import json
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -114,7 +113,6 @@ def test_a_run_of_an_earlier_version_keeps_the_whole_graph(tmp_path, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr(selection, "has_separable_graph", lambda model: False)
         network(folder=tmp_path)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 6
     data, model = inputs()
     stored = dfl.load_run(tmp_path, data=data, model=model)
     retrained, whole, ours = (

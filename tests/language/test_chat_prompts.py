@@ -160,10 +160,10 @@ def test_a_stated_template_keeps_the_system_message_before_a_picture(tmp_path):
     text = VisualQA(question=TEXT.question, answer=TEXT.answer, picture=picture)
     now, earlier = (
         encoder.tokenizer.decode(each.pair(text)[0], skip_special_tokens=True)
-        for each in (encoder, replace(encoder, as_in_0_6=True))
+        for each in (encoder, replace(encoder, _rule="literal-inputs"))
     )
     assert now == f"{BRIEF}\n{earlier}"
-    assert encoder.differs_from_0_6
+    assert encoder._differs_from_literal
 
 
 @pytest.mark.parametrize(

@@ -145,7 +145,10 @@ def test_a_stored_run_keeps_its_start(model, adapter, tmp_path):
         network = peft.get_peft_model(model.network(model.start), config)
         model = LoraModel(network, model.encoder, model.texts)
     data, request = peers_of(model, [[0, 3, 4], [1, 2]]), ForgetRequest.samples(0, [1])
-    for name, each in {"now": model, "earlier": model.without_stored_start()}.items():
+    for name, each in {
+        "now": model,
+        "earlier": model.with_rules({"random-start"}),
+    }.items():
         run = simulate("path", data, each, CONFIG, folder=tmp_path / name)
         assert ("random initial" in str(run)) == (name == "earlier")
         loaded = load_run(run.folder, data=data, model=model)
@@ -190,7 +193,7 @@ def test_a_large_batch_is_split_unless_the_stored_run_did_not(model, tmp_path):
     model = LoraModel(model.network(model.start), encoder, model.texts)
     data = peers_of(model, [[0, 3, 4, 6, 5], [1]])
     config = SimulationConfig(rounds=2, local=LocalSteps(batch_size=None))
-    for most, each in {2: model, 5: model.with_whole_batches()}.items():
+    for most, each in {2: model, 5: model.with_rules({"whole-batches"})}.items():
         sizes.clear()
         run = simulate("path", data, each, config, folder=tmp_path / str(most))
         states.append(

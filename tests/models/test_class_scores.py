@@ -1,7 +1,5 @@
 """With class labels, only class scores have an accuracy."""
 
-import json
-
 import pytest
 import torch
 from networks import blobs
@@ -101,10 +99,8 @@ def test_a_metric_replaces_the_loss():
 @pytest.mark.parametrize("score", ["loss", "accuracy"])
 def test_a_stored_run_keeps_its_score(score, tmp_path, caplog):
     model = model_of(energy)
-    first = model if score == "loss" else model.with_accuracy_of_0_6()
+    first = model if score == "loss" else model.with_rules({"accuracy-score"})
     dfl.simulate("path", DATA, first, rounds=2, folder=tmp_path)
     caplog.clear()
     assert dfl.load_run(tmp_path, data=DATA, model=model).score == score
     assert ("gives no class scores, so" in caplog.text) == (score == "accuracy")
-    manifest = json.loads((tmp_path / "manifest.json").read_text())
-    assert (manifest["format"] == 8) == (score == "loss")

@@ -1,7 +1,5 @@
 """A loss and metric get targets ``(n, 1)`` in the shape they were written for."""
 
-import json
-
 import pandas as pd
 import pytest
 import torch
@@ -110,7 +108,6 @@ def test_a_stored_run_keeps_its_shape_whichever_is_given_later(column, tmp_path)
     shapes = data_of(NUMBERS[:, 0]), data_of(NUMBERS)
     model = FlatModel.from_module(nn.Linear(3, 1), rmse)
     run = simulate("path", shapes[column], model, rounds=2, folder=tmp_path)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 4 + column
     resumed = resume(tmp_path, rounds=4, data=shapes[not column], model=model)
     whole = simulate("path", run.data, model, resumed.config)
     assert resumed.state.params.equal(whole.state.params)

@@ -20,7 +20,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
-from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3, with_earlier_rules
+from dfl_unlearn.models.modules.rules import with_module_rules
 
 CONFIG = SimulationConfig(rounds=2)
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
@@ -89,7 +89,7 @@ def test_labels_stay_renumbered_if_asked_for_or_stored_so(tmp_path):
     expected = params_of(Net(10), data_of())
     assert params_of(Net(10), data_of(Y + 1, classes=(1, 2, 3))).equal(expected)
     assert params_of(Net(3), data_of(Y + 1)).equal(params_of(Net(3), data_of()))
-    earlier = with_earlier_rules(Net(10), VERSION_0_3)
+    earlier = with_module_rules(Net(10), {"renumbered-labels"})
     simulate("path", data_of(Y + 1), earlier, CONFIG, folder=tmp_path)
     opened = load_run(tmp_path, data=data_of(Y + 1), model=Net(10))
     assert params_of(opened.model, opened.data).equal(expected)

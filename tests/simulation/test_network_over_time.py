@@ -1,6 +1,5 @@
 """Peers join, training goes on and requests follow, in memory and in a run folder."""
 
-import json
 import shutil
 from dataclasses import replace
 
@@ -174,9 +173,6 @@ def test_a_folder_and_memory_give_the_same_run(tmp_path):
         assert run.digest == in_memory.digest
         assert [(c.status, c.epsilon) for c in run.certificates] == [("certified", 1)]
     for name in "ab":
-        assert (
-            json.loads((tmp_path / name / "manifest.json").read_text())["format"] == 4
-        )
         assert resume(tmp_path / name, rounds=14).digest == longer.digest
 
 

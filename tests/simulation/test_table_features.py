@@ -33,7 +33,7 @@ def features(frame, extractor="random", **options):
 
 @pytest.mark.parametrize("extractor", ["random", torch.sin])
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_run_on_an_unscaled_table_opens_without_legacy(
+def test_a_run_on_an_unscaled_table_opens_with_a_scaled_one(
     tmp_path, extractor, committed
 ):
     then, now = (

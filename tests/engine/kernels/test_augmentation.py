@@ -1,6 +1,5 @@
 """Random crops and flips: the images, their keys, and what is claimed about them."""
 
-import json
 from dataclasses import replace
 from itertools import product
 
@@ -155,10 +154,9 @@ def test_workers_give_the_same_bits():
     assert torch.equal(spread.state.params, trained(settings).state.params)
 
 
-def test_a_stored_run_resumes_to_the_same_bits_and_has_format_3(tmp_path):
+def test_a_stored_run_resumes_to_the_same_bits(tmp_path):
     data = images()
     trained(config(rounds=1, evaluate_rows="all"), folder=tmp_path)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 3
     resumed = resume(tmp_path, rounds=3, data=data)
     assert torch.equal(resumed.state.params, trained(config()).state.params)
 

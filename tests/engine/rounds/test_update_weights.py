@@ -26,6 +26,7 @@ from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.kernels.compiler import is_library_available
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     weight_ratios_after_request,
@@ -46,37 +47,42 @@ MODULE = nn.Linear(6, 3)
 NORMALIZED = nn.Sequential(nn.BatchNorm1d(6), MODULE)
 
 
+SCALED = FlatModel.from_module(MODULE, "cross-entropy").with_rules(
+    {"scaled-aggregation"}
+)
+
+
 def trained(topology="ring", module=MODULE, **changes):
     return simulate(topology, DATA, module, replace(CONFIG, **changes))
 
 
 @pytest.mark.parametrize("trainer", [DSgd(), GradientTracking(), CONFIG.trainer])
-def test_only_the_legacy_aggregation_scales_a_personal_step(trainer, caplog):
+def test_only_the_scaled_aggregation_scales_a_personal_step(trainer, caplog):
     one_step = {"rounds": 1, "local": LocalSteps(batch_size=None), "trainer": trainer}
     runs = (
         trained(**one_step),
         trained(**one_step, peer_weighting="uniform"),
-        trained(**one_step, legacy_aggregation=True),
+        trained(module=SCALED, **one_step),
     )
-    step, plain, legacy = ((r.state.params - r.record.initial)[:, -3:] for r in runs)
+    step, plain, scaled = ((r.state.params - r.record.initial)[:, -3:] for r in runs)
     torch.testing.assert_close(step, plain)
     factors = DATA.sizes / DATA.sizes.mean() / getattr(trainer, "fraction", 1)
-    torch.testing.assert_close(legacy, plain * torch.tensor(factors)[:, None])
-    assert caplog.text.count("legacy_aggregation=False") == 1
+    torch.testing.assert_close(scaled, plain * torch.tensor(factors)[:, None])
+    assert caplog.text.count("scaled-aggregation") == 1
 
 
-@pytest.mark.parametrize("legacy", [False, True])
-def test_a_stored_run_keeps_its_aggregation(legacy, tmp_path):
-    config = replace(CONFIG, rounds=2, legacy_aggregation=legacy)
-    simulate("ring", DATA, MODULE, config, folder=tmp_path)
-    text = (tmp_path / "manifest.json").read_text()
-    assert ("aggregation" not in text) == (json.loads(text)["format"] < 5) == legacy
+@pytest.mark.parametrize("scaled", [False, True])
+def test_a_stored_run_keeps_its_aggregation(scaled, tmp_path):
+    model = SCALED if scaled else MODULE
+    simulate("ring", DATA, model, replace(CONFIG, rounds=2), folder=tmp_path)
+    rules = json.loads((tmp_path / "manifest.json").read_text())["rules"]
+    assert rules == ["scaled-aggregation"] * scaled
     resumed = resume(tmp_path, config=CONFIG, data=DATA, model=MODULE)
-    whole = trained(legacy_aggregation=legacy)
+    whole = trained(module=model)
     assert resumed.digest == whole.digest
     retrained, expected = (unlearn(run, GOES, "retrain") for run in (resumed, whole))
     assert retrained.state.params.equal(expected.state.params)
-    entries = 21 if legacy else 18
+    entries = 21 if scaled else 18
     assert retrained.cost.payload_bytes == retrained.cost.messages * (
         HEADER_BYTES + 8 * entries
     )

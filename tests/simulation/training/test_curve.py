@@ -1,6 +1,5 @@
 """The curve uses a subset of the test set; what nobody reads is not computed."""
 
-import json
 from dataclasses import replace
 
 import numpy as np
@@ -85,7 +84,6 @@ def test_the_subset_follows_the_training_work_and_yields_to_settings(settings, s
 
 def test_an_extended_run_has_the_curve_of_a_run_planned_that_long(tmp_path):
     train(replace(CONFIG, rounds=4), folder=tmp_path)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 3
     planned, longer = train(), resume(tmp_path, rounds=6, data=DATA)
     for run in (longer, load_run(tmp_path, data=DATA)):
         assert run.digest == planned.digest
@@ -97,7 +95,6 @@ def test_a_run_stored_without_a_subset_continues_on_all_samples(tmp_path, monkey
         older.setattr(sampled_estimate, "curve_subset_size", lambda *_: None)
         train(replace(CONFIG, rounds=4), folder=tmp_path)
     assert CURVE not in (tmp_path / "manifest.json").read_text()
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == 1
     longer = resume(tmp_path, rounds=6, data=DATA)
     assert longer.digest == train(replace(CONFIG, evaluate_rows="all")).digest
     assert len(longer.curve_test_set) == len(DATA.test)

@@ -173,7 +173,6 @@ def test_retraining_does_not_cover_a_class_that_sized_the_model(
     assert line.endswith("r1 keeps what they may have set: number of classes")
     manifest = json.loads((tmp_path / "run/manifest.json").read_text())
     assert ("lasting" in manifest["carried_out"][0]) == stored
-    assert (manifest["format"] == 8) == stored
 
 
 def test_retraining_does_not_cover_copies_in_a_separate_test_table(tmp_path):

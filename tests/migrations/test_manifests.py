@@ -1,0 +1,78 @@
+"""A manifest is written in one format, and an older one is upgraded in memory."""
+
+import json
+
+import pytest
+
+import dfl_unlearn as dfl
+from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.migrations import upgraded
+
+OLD = {
+    "format": 4,
+    "keyed": True,
+    "training": {},
+    "model": None,
+    "data": {"recipe": None},
+    "info": {},
+    "forgotten": [],
+}
+TABLE = {"dataset": "table", "partition": "iid"}
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        ({"model": {"use": "mlp"}}, ["scaled-aggregation"]),
+        ({"corrected_aggregation": 1, "module_rules": 0, "corrected_layers": 1}, []),
+        (
+            {"corrected_aggregation": 1, "accumulates_gradients": 1, "prompt": "a"},
+            ["literal-inputs"],
+        ),
+        ({"corrected_aggregation": 1, "accumulates_gradients": 1}, ["manual-inputs"]),
+    ],
+)
+def test_the_rules_follow_from_the_entries(entries, expected):
+    manifest = upgraded("manifest.json", OLD | entries)
+    assert (manifest["format"], manifest["rules"]) == (10, expected)
+    assert upgraded("manifest.json", manifest) == manifest
+
+
+def test_an_interrupted_commit_is_upgraded_too():
+    asked = {
+        "forgotten": [{"request_id": "r1", "adaptive": True}],
+        "carried_out": [{"request": "r1"}],
+        "commit": {"at": "outcomes/r1"},
+    }
+    coming = upgraded("manifest.json", OLD | {"next": OLD | asked})["next"]
+    assert coming["carried_out"] == [{"request": "r1", "adaptive": True}]
+    assert coming["commit"] == {"at": "outcomes/r1", "add": {}, "remove": []}
+
+
+@pytest.mark.parametrize(
+    ("entries", "stated", "rules"),
+    [
+        ({}, {}, ["guessed-types", "unchecked-cells"]),
+        ({"statistics": {}}, {}, ["unchecked-cells"]),
+        ({"statistics": {}}, {"legacy_cells": False}, []),
+        ({"statistics": {}, "records": True}, {}, []),
+        ({"records": True}, {"legacy": True}, ["guessed-types", "unchecked-cells"]),
+    ],
+)
+def test_a_table_keeps_the_reading_of_its_release(entries, stated, rules):
+    recipe = TABLE | {"dataset_options": {"file": "t.csv", **stated}}
+    data = upgraded("manifest.json", OLD | {"data": {"recipe": recipe, **entries}})
+    options = data["data"]["defaults"] | data["data"]["recipe"]["dataset_options"]
+    assert (options.get("_rules", []), options["header"]) == (rules, "widest")
+    assert not {"legacy", "legacy_cells"} & options.keys()
+
+
+@pytest.mark.parametrize("unknown", [{"format": 11}, {"rules": ["another-rule"]}])
+def test_a_new_run_has_no_rules_and_a_later_one_is_refused(unknown, tmp_path):
+    data = dfl.PeerData.load("gaussian-classes", peers=2)
+    dfl.simulate("path", data, "logistic", rounds=1, folder=tmp_path)
+    manifest = json.loads((tmp_path / "manifest.json").read_text())
+    assert (manifest["format"], manifest["rules"]) == (10, [])
+    (tmp_path / "manifest.json").write_text(json.dumps(manifest | unknown))
+    with pytest.raises(StoreCorruptError, match=r"got 11|another-rule"):
+        dfl.load_run(tmp_path)
