@@ -26,7 +26,7 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
-    step_contraction,
+    _contraction_minus_one,
     trajectory_sensitivity,
 )
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
@@ -112,6 +112,13 @@ def test_the_bound_is_its_recursion_rounded_up(rewind, rho, rate):
         **WEAK,
     )
     assert exact <= found <= exact * (1 + 1e-9)
+
+
+def step_contraction(learning_rate, smoothness, regime, weak_convexity=None):
+    """The Lipschitz constant of one step, from which the sensitivity is computed."""
+    return 1 + _contraction_minus_one(
+        learning_rate, smoothness, regime, 0.0, weak_convexity
+    )
 
 
 def test_a_step_that_is_too_long_or_an_unknown_rho_has_no_bound():

@@ -8,6 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 from networks import blobs
+from oracles.walks import shortest_path
 
 from dfl_unlearn import (
     FastRetrain,
@@ -28,7 +29,7 @@ from dfl_unlearn.engine.failures.plan import (
 )
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.random_walks import neighbour_sets, search_path, shortest_path
+from dfl_unlearn.topology.random_walks import neighbour_sets, search_path
 
 REQUEST = ForgetRequest.samples(3, [0, 2])
 DEFAULT = RrDu()

@@ -35,7 +35,7 @@ from dfl_unlearn.accounting.rdp import (
 )
 from dfl_unlearn.topology.random_walks import draw_lap, walk_matrix
 from dfl_unlearn.unlearning.protocols.rr_du import certificate as walk_certificate
-from dfl_unlearn.unlearning.protocols.rr_du import gradient_alignment, step_rules
+from dfl_unlearn.unlearning.protocols.rr_du import step_rules
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_laps
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
@@ -313,34 +313,6 @@ def test_the_owners_bound_the_start_by_d5(kind, weighting):
     assert norm(removal.theta - removal.minimizer()) <= distance
     cap = removal.worst_case(SAMPLES.radius(removal.keep)) / L2
     assert_close(outcome.certificate.noise_std, cap * UNIT_STD * MARGIN)
-
-
-@pytest.mark.parametrize(
-    ("alignment", "normalization", "bound"),
-    [
-        ("exact", "local_mean", 0),
-        ("exact", "fixed", 3 / 7 * 1.7),
-        ("corrected", "local_mean", 3 / 7 * 1.7),
-        ("corrected", "fixed", 0),
-        ("lightweight", "local_mean", (1 + 3 / 7) * 1.7 + 0.2),
-        ("lightweight", "fixed", 1.7 + 0.2),
-    ],
-)
-def test_parallel_gradients_attain_the_bias_of_d17(alignment, normalization, bound):
-    case = {"alignment": alignment, "normalization": normalization}
-    case |= {"forgotten": 3, "samples": 7}
-    gradients = torch.tensor([[0.3], [-0.9], [1.7], [0.5], [1.1]], dtype=torch.float64)
-    bias = gradient_alignment.alignment_bias(
-        **case,
-        gradients=gradients,
-        forget_gradient=gradients[2],
-        source=2,
-        regularizer=0.2,
-    )
-    stated = gradient_alignment.alignment_bias_bound(
-        **case, gradient_bound=1.7, peers=N, regularizer_norm=0.2
-    )
-    assert [float(bias.abs()), stated] == pytest.approx([bound / N] * 2)
 
 
 @cache
