@@ -330,6 +330,8 @@ def _train_and_score_shadow(
     view: EvaluationView, targets: Targets, held: Mask, number: int, unlearned: bool
 ) -> Floats:
     """Train one shadow run and return its scores, shape ``(N, 2k)``."""
+    if unlearned:
+        view.outcome.require_repeatable("u-lira")
     run, request = view.outcome.run, view.request
     data, request = _shadow_data_and_request(view, targets, held, request)
     rng = run.rng.numpy(

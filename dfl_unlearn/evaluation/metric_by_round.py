@@ -18,6 +18,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.training.round_observer import observing_rounds
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.stored_protocol import StoredProtocol
 
 _TOLERANCE = 1e-4  # of the models' norm; another platform rounds differently
 _NOT_REPEATABLE = (
@@ -50,6 +51,10 @@ def metric_by_round(
     if claim is not None and claim.noise_std > 0 and claim.noise_mode == "secure":
         raise UnsupportedRequestError(
             _NOT_REPEATABLE.format(outcome.label, "whose noise is secure")
+        )
+    if isinstance(outcome.protocol, StoredProtocol):
+        raise UnsupportedRequestError(
+            _NOT_REPEATABLE.format(outcome.label, "which no class accepts as stored")
         )
     observer = _MetricObserver(outcome, metric, rounds)
     ledger = ledger_for_repetition(

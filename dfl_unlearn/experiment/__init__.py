@@ -11,7 +11,6 @@ from dfl_unlearn.experiment.build_components import (
     resolved_requests,
 )
 from dfl_unlearn.experiment.config_files import (
-    FORMAT,
     load_experiment,
     read_experiment,
     read_stored,
@@ -29,7 +28,6 @@ from dfl_unlearn.experiment.runner import (
 
 __all__ = [
     "DEMO",
-    "FORMAT",
     "Experiment",
     "build_parts",
     "check_requests",

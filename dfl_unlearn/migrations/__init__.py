@@ -9,10 +9,16 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from dfl_unlearn.migrations.attempts import upgraded_attempt, upgraded_outcome
 from dfl_unlearn.migrations.manifests import upgraded_manifest
+from dfl_unlearn.migrations.studies import upgraded_case, upgraded_plan
 
 _STEPS: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "manifest.json": upgraded_manifest,
+    "outcomes/*/attempt.json": upgraded_attempt,
+    "outcomes/*/outcome.json": upgraded_outcome,
+    "sweep.json": upgraded_plan,
+    "case.json": upgraded_case,
 }
 """The step for each file; ``*`` stands for any folder, such as an attempt's."""
 

@@ -6,6 +6,10 @@ from typing import Any
 
 RELEASE = 10
 """Releases 1 and 2 are both called 0.1.0; from 3, which is 0.2.0, each adds 0.1."""
+UNNUMBERED = 4
+"""The algorithms of an attempt or a study that names none: those up to 0.3.0."""
+LAST_TO_REPEAT = "0.8.0"
+"""The last version that repeats the attempts and extends the studies of all before."""
 
 Version = tuple[int, ...]
 """The major and minor number of a version of the package."""
@@ -19,3 +23,8 @@ def parse_version(text: str) -> Version:
 def written_by(manifest: Mapping[str, Any]) -> Version:
     """Return the version that last trained a run in its folder, or saved it."""
     return parse_version(str(manifest.get("versions", {}).get("dfl_unlearn", "0.1.0")))
+
+
+def version_name(release: int) -> str:
+    """Return the version of a release's algorithms, as a user knows it."""
+    return "up to 0.3.0" if release == UNNUMBERED else f"0.{max(release - 1, 1)}.0"

@@ -128,7 +128,7 @@ def test_an_outcome_stored_without_its_peers_shows_them_as_unknown(run, tmp_path
     unlearn(saved, PEER, "fine-tune", folder=saved.folder)
     (place,) = saved.folder.glob("outcomes/*/outcome.json")
     stored = json.loads(place.read_text())
-    assert (stored["format"], stored["cost"].pop("computing_peers")) == (2, 3)
+    assert stored["cost"].pop("computing_peers") == 3
     place.write_text(json.dumps(stored | {"format": 1}))
     old = ProtocolComparison(run=saved, outcomes=tuple(load_outcomes(saved)))
     line, cells = cost_cells(old, tmp_path, "fine-tune")

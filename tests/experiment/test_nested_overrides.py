@@ -1,6 +1,5 @@
 """A nested override changes one field and leaves the others at the entry's defaults."""
 
-import json
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 
 import pytest
@@ -13,10 +12,6 @@ from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import load_experiment, read_experiment, to_config
 from dfl_unlearn.experiment.config_files import read_stored
 from dfl_unlearn.experiment.sweeps import Sweep
-from dfl_unlearn.experiment.sweeps.plan_file import (
-    serialize_plan,
-    with_folder_version_defaults,
-)
 from dfl_unlearn.unlearning.contracts import protocols, unlearners
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.single_model.interface import methods
@@ -116,38 +111,6 @@ def test_files_overrides_and_sweep_axes_merge_alike(named, tmp_path):
     for axes in ({rate: [0.5]}, {key: [{"learning_rate": 0.5}]}):
         found.append(Sweep(base=tables(named), axes=axes).cases()[0].experiment)
     assert [one.unlearning[0].method for one in found] == [expected] * 5
-
-
-@pytest.mark.parametrize("in_base", [True, False])
-def test_a_sweep_folder_of_version_1_keeps_its_unmerged_tables(in_base, tmp_path):
-    def sweep(optimizer):
-        method = {"use": "scrub", "epochs": 1, "msteps": 1}
-        base = {
-            "topology": {"use": "ring", "n": 3},
-            "data": {"use": "gaussian-classes", "per_class": 10},
-            "training": {"rounds": 1},
-            "forget": FORGET,
-            "unlearning": [{"use": "at-peer", "method": method}],
-            "evaluation": {"metrics": ["test-accuracy"], "reference": False},
-        }
-        if in_base:
-            method["optimizer"] = optimizer
-            return Sweep(base=base, axes={"training.rounds": [1]})
-        return Sweep(base=base, axes={"unlearning.0.method.optimizer": [optimizer]})
-
-    def plan(one):
-        cases = one.cases()
-        return serialize_plan(one, cases, {case.name: {} for case in cases})
-
-    partial = sweep({"momentum": 0.5})
-    old = plan(sweep({"kind": "sgd", "learning_rate": 0.01, "momentum": 0.5}))
-    del old["earlier_defaults"]
-    (tmp_path / "sweep.json").write_text(json.dumps(old | {"format": 1}))
-    names = [case["case"] for case in old["cases"]]
-    assert [case.name for case in partial.cases()] != names
-    again = plan(with_folder_version_defaults(tmp_path, partial))
-    assert [case["case"] for case in again["cases"]] == names
-    assert again["base"]["unlearning"] == old["base"]["unlearning"]
 
 
 @dataclass(frozen=True, kw_only=True)

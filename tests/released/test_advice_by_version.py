@@ -1,4 +1,4 @@
-"""Advice, defaults and corrections of a version concern only that version's folders."""
+"""The corrections of a version concern only that version's folders."""
 
 import json
 import tarfile
@@ -6,14 +6,10 @@ from pathlib import Path
 
 import networkx as nx
 import numpy as np
-import pandas as pd
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
-from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.reporting.results import corrected_results
-from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from dfl_unlearn.migrations.opened import corrected_results
 
 HERE = Path(__file__).parent
 STUDY = {
@@ -33,26 +29,6 @@ def mark_as_written_by(version, folder):
         if "training" in manifest:
             manifest["versions"]["dfl_unlearn"] = version
             file.write_text(json.dumps(manifest))
-
-
-@pytest.mark.parametrize(
-    ("version", "options"),
-    [
-        (dfl.__version__, set()),
-        ("0.7.0", set()),
-        ("0.6.0", {"widest"}),
-        ("0.2.0", {"widest", "legacy_cells"}),
-    ],
-)
-def test_a_changed_table_gets_the_advice_of_its_version(version, options, tmp_path):
-    table = pd.DataFrame({"a": np.arange(60.0), "y": np.arange(60) % 2})
-    data = dfl.PeerData.from_table(table, "y", peers=3)
-    dfl.simulate("ring", data, "logistic", rounds=1, folder=tmp_path)
-    mark_as_written_by(version, tmp_path)
-    with pytest.raises(DflUnlearnError, match="fingerprint") as caught:
-        dfl.load_run(tmp_path, data=dfl.PeerData.from_table(table[1:], "y", peers=3))
-    named = {word for word in ("widest", "legacy_cells") if word in str(caught.value)}
-    assert named == options
 
 
 def corrections(folder):
@@ -146,19 +122,6 @@ def test_every_version_with_corrections_can_be_noted():
     known = {"{}.{}.0".format(*each.last) for each in corrected_results.CORRECTIONS}
     assert "0.6.0" in listed
     assert listed <= known
-
-
-@pytest.mark.long
-def test_a_variant_of_manif_smc_gets_the_settings_of_its_study(tmp_path, caplog):
-    with algorithms_of(VERSION_0_6):
-        dfl.benchmark(**STUDY, protocols=["manif-smc"], folder=tmp_path)
-        expected = dfl.AtPeer.for_network("manif-smc", gossip_rounds=3)
-    variant = dfl.AtPeer.for_network("manif-smc", gossip_rounds=3)
-    assert variant != expected
-    dfl.benchmark(**STUDY, protocols=["manif-smc", variant], folder=tmp_path)
-    runs = map(dfl.load_run, (tmp_path / "cases").iterdir())
-    assert expected in [load_outcomes(run)[0].protocol for run in runs]
-    assert "manif-smc gets the settings of 0.6.0" in caplog.text
 
 
 @pytest.mark.parametrize("trainer", ["d-sgd", "dp-gossip"])

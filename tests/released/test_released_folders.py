@@ -1,4 +1,4 @@
-"""Run folders and sweeps of released versions open, resume and replay.
+"""Run folders and sweeps of released versions open, resume and are erased.
 
 ``format1.tar.xz`` was written by commit 817a8cd and ``format2.tar.xz`` by 9bd0f36e.
 ``expected.json`` has the values that those versions read or computed. A release adds an
@@ -17,8 +17,10 @@ from typer.testing import CliRunner
 
 from dfl_unlearn import SweepView, load_run, resume
 from dfl_unlearn.cli import app
+from dfl_unlearn.errors import ConfigMismatchError, ReplayDivergedError
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
+from tests.released.archives import contents
 
 HERE = Path(__file__).parent
 EXPECTED = json.loads((HERE / "expected.json").read_text())
@@ -99,23 +101,20 @@ def test_an_interrupted_run_resumes_from_its_checkpoint(expected):
     assert sorted(outcomes(load_run("interrupted"))) == stored["outcomes"]
 
 
-def test_committed_requests_are_replayed_to_the_stored_state(expected):
-    before = load_run("committed").state.params
+def test_committed_requests_are_not_replayed(expected):
     Path("committed/state/final.safetensors").unlink()
-    after = resume_and_replay_requests("committed").state.params
-    assert (after - before).norm() <= ACROSS_PROCESSORS * before.norm()
+    before = contents("committed")
+    with pytest.raises(ReplayDivergedError, match="algorithms"):
+        resume_and_replay_requests("committed")
+    assert contents("committed") == before
 
 
-def test_a_sweep_opens_repeats_no_case_and_takes_another_seed(expected):
+def test_a_sweep_gives_its_results_again_but_takes_no_seed(expected):
     name = tomllib.loads(Path("sweep.toml").read_text())["name"]
     folder = Path("sweep").rename(name)
-
-    def case_files():
-        return {p: p.stat().st_mtime_ns for p in folder.glob("cases/*/case.json")}
-
-    cases = SweepView.open(folder).cases
+    before, cases = contents(folder), SweepView.open(folder).cases
     assert {case.name: case.digest for case in cases} == expected["sweep"]
-    before = case_files()
-    command("sweep", "sweep.toml", "--jobs", "1", "--quiet", "--seeds", "0,1,2")
-    assert before.items() < case_files().items()
-    assert len(SweepView.open(folder).cases) == len(case_files()) == 6
+    command("resume", name)
+    refused = CliRunner().invoke(app, ["sweep", "sweep.toml", "--seeds", "0,1,2"])
+    assert isinstance(refused.exception, ConfigMismatchError)
+    assert contents(folder) == before

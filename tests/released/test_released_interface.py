@@ -1,12 +1,11 @@
-"""Modules, names, parameters and command options of released versions still exist.
+"""The names, parameters and options that the last release's pages use still exist.
 
-``interface.txt`` lists the modules of all releases, and the names that their
-documentation offers.
+They are listed in ``interface.txt``. Take one out only with a step in the changelog.
 """
 
 import inspect
-from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 from typer.main import get_command
@@ -23,18 +22,9 @@ def released(kind):
     return [(name, set(rest)) for name, *rest in rows]
 
 
-def test_every_module_imports():
-    for module, _ in released("module"):
-        if (
-            module != "dfl_unlearn.experiment.sweeps.worker_preload"
-        ):  # prepares a worker process
-            import_module(module)
-
-
 def test_every_name_takes_its_parameters():
     for path, parameters in released("name"):
-        module, name = path.split(":")
-        value = getattr(import_module(module), name)
+        value = resolve_name(path)
         if parameters:
             assert parameters <= set(inspect.signature(value).parameters), path
 

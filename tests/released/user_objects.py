@@ -1,10 +1,4 @@
-"""A user's objects, whose digests in ``digests.json`` come from the releases.
-
-Run this file with a release first on the import path, to print its entry.
-"""
-
-import json
-import sys
+"""A user's objects, from which a sweep derives the identity of its cases."""
 
 PROGRAM = """
 from dataclasses import dataclass, field
@@ -61,8 +55,8 @@ OBJECTS = {
 }
 """
 
-# Models that are built from our own classes. Their weights are stated, since releases
-# hashed the bits of drawn ones; ``DRAWN`` has them as we draw them.
+# Models that are built from our own classes, with stated weights; ``DRAWN`` has them as
+# we draw them.
 MODELS = """
 import torch
 from torch import nn
@@ -132,9 +126,3 @@ def identities():
     models = [each for each in given.values() if isinstance(each, FlatModel)]
     names = Sweep(base={}, axes={"model": models}).axes
     return input_digests({"case": given})["case"] | names
-
-
-if __name__ == "__main__":
-    from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
-
-    json.dump(input_digests({"case": objects() | objects(MODELS)})["case"], sys.stdout)

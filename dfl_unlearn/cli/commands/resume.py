@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from dfl_unlearn._core.validate import strip_control_chars
-from dfl_unlearn.cli.commands.sweep import run_and_print_sweep
+from dfl_unlearn.cli.commands.sweep import print_sweep, run_and_print_sweep
 from dfl_unlearn.cli.locate_and_run import (
     ExecutionOptions,
     find_run_folder,
@@ -86,6 +86,7 @@ def resume(
 
     folder = find_run_folder(run_name)
     if (folder / "sweep.json").is_file():
+        from dfl_unlearn.experiment.sweeps.closed_study import finished_cases, is_closed
         from dfl_unlearn.experiment.sweeps.plan_file import stored_sweep
 
         for_runs = {
@@ -99,6 +100,10 @@ def resume(
                     f"{name}: must be left out for a sweep, got {value}; give the "
                     "folder of one of its cases instead"
                 )
+        if is_closed(folder):
+            finished_cases(folder, retry_failed=True)
+            print_sweep(folder, run_name, 0.0, retry_failed=True)
+            return
         sweep = stored_sweep(folder)
         base = sweep.tables | {"execution": {"allow_large": allow_large}}
         run_and_print_sweep(

@@ -221,11 +221,8 @@ def run_and_print_sweep(
 
     ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
     """
-    from dfl_unlearn.experiment.sweeps import failed_cases, run_sweep
-    from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-    from dfl_unlearn.reporting.results.sweep_view import SweepView
+    from dfl_unlearn.experiment.sweeps import run_sweep
     from dfl_unlearn.simulation.folder.run_folder import runs_root
-    from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
     one_of(("processes", "ray"), **{"--engine": engine})
     how: Literal["processes", "ray"] = "ray" if engine == "ray" else "processes"
@@ -245,6 +242,16 @@ def run_and_print_sweep(
             ray_address=ray_address,
             ray_allow_remote=ray_allow_remote,
         )
+    print_sweep(folder, name, time.monotonic() - began, retry_failed=retry_failed)
+
+
+def print_sweep(folder: Path, name: str, seconds: float, *, retry_failed: bool) -> None:
+    """Print the state of a sweep's folder; exit with an error unless it is complete."""
+    from dfl_unlearn.experiment.sweeps import failed_cases
+    from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+    from dfl_unlearn.reporting.results.sweep_view import SweepView
+    from dfl_unlearn.unlearning.summary.printed_names import with_method_names
+
     view = SweepView.open(folder)
     failures = failed_cases(folder)
     failed = [failures[c.name] for c in view.cases if c.name in failures]
@@ -254,7 +261,7 @@ def run_and_print_sweep(
         done = sum(case.status == "done" for case in view.cases)
         print_info(
             f"{done} of {len(view.cases)} cases are complete, {len(failed)} failed "
-            f"({time.monotonic() - began:.1f} s)"
+            f"({seconds:.1f} s)"
         )
         for note in BenchmarkTable.of(view).notes:
             print_prose(f"Note: {with_method_names(note)}")

@@ -51,6 +51,7 @@ def audit_outcome(
     one_run: bool,
 ) -> AuditResult:
     """Audit a stored outcome and save the result in its folder."""
+    outcome.require_repeatable("an audit")
     label = f"{outcome.request.request_id} {outcome.label}"
     with phase(label):
         if one_run:

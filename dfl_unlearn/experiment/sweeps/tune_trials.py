@@ -27,6 +27,7 @@ from dfl_unlearn.reporting.results.matching_retraining import (
 from dfl_unlearn.reporting.results.merged_trials import method_row
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.protocol_json import protocol_or_stored
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 _Setting = tuple[object, ...]
@@ -120,16 +121,21 @@ class TrialReader:
         retraining: Retrain,
         metrics: Sequence[str],
         direction: Direction,
+        stated: Mapping[str, Any],
     ) -> None:
         """Index the sweeps; the first metric is the objective.
+
+        ``stated`` has, for each case that was run under other defaults, the table of
+        the candidate that it stands for.
 
         Raises:
             UnsupportedRequestError: If retraining has no result to compare costs with.
         """
-        self._metrics, self._direction = metrics, direction
+        self._metrics, self._direction, self._stated = metrics, direction, stated
         self._trials: dict[str, list[StoredTrial]] = {}
         for trial in (t for table in tables for b in table.blocks for t in b.trials):
-            key = to_json("protocol", trial.case.point[PROTOCOL])
+            case = trial.case
+            key = to_json("protocol", stated.get(case.name, case.point[PROTOCOL]))
             self._trials.setdefault(key, []).append(trial)
         self._retraining: dict[_Setting, Cost] = {}
         for trial in self._of(retraining):
@@ -151,6 +157,8 @@ class TrialReader:
         given: Any = {"protocol": candidate.protocol, "values": candidate.values}
         if not done:
             return TuningTrial(**given, reason=reason)
+        if self._stated:
+            given["protocol"] = protocol_or_stored(done[0].record["protocol"])
         row = method_row(done)
         return TuningTrial(
             **given,

@@ -35,9 +35,8 @@ def mixed_modes_note(modes: Iterable[str]) -> str:
     cell = joined_modes(modes)
     if UNRECORDED in cell:
         return (
-            "Versions up to 0.5.0 measured influence in small cases and estimated it "
-            "in others, so these values may mix modes; repeat the study in a new "
-            "folder."
+            "These values do not say whether influence was measured or estimated, so "
+            "they may mix modes; repeat the study in a new folder."
         )
     if is_mixed(cell):
         return (

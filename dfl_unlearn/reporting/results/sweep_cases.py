@@ -17,20 +17,13 @@ from dfl_unlearn._core.files.atomic_write import cause, from_json, to_json
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.errors import InputFileError, RunLockedError, UnsupportedFormatError
+from dfl_unlearn.migrations import upgraded
+from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.reporting.results.case_notes import CaseNote, notes_from_json
+from dfl_unlearn.reporting.results.missing_results import is_deliberate
 
-FORMAT = 2
-"""Of ``case.json``; format 2 adds ``note_details``."""
-DATED_FORMAT = 3
-"""That of a case with a request that has a round, which format 2 would not show."""
 PLAN = "sweep.json"
-PLAN_FORMAT = 3
-"""Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set.
-
-Format 3 adds ``algorithms``; earlier plans have those of version 0.3.0.
-"""
 CASES = "cases"
 CASE = "case.json"
 FAILURES = "failures.jsonl"
@@ -81,7 +74,8 @@ class Case:
         error: Why it failed, or "".
         traceback: Where it crashed; "" if it did not, or none was recorded.
         noted: Its ``notes``, each with the request and protocol that it concerns.
-        format: That of its ``case.json``.
+        notes_by_label: Whether its notes name a protocol's label, not its attempt.
+        algorithms: The release whose algorithms its sweep uses.
         options: By axis, the options in which its graph or data differ from others of
             the sweep, if they were passed as objects.
     """
@@ -99,13 +93,20 @@ class Case:
     error: str = ""
     traceback: str = ""
     noted: tuple[CaseNote, ...] = ()
-    format: int = FORMAT
+    notes_by_label: bool = False
+    algorithms: int = RELEASE
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, repr=False)
 
     @property
     def notes(self) -> tuple[Note, ...]:
         """Caveats for its results, e.g. that training had not converged."""
         return tuple(dict.fromkeys(one.note for one in self.noted))
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether its ``error`` is a fault, not a protocol's own verdict."""
+        kind = self.error.partition(": ")[0]
+        return bool(self.traceback or (self.error and not is_deliberate(kind)))
 
 
 def point_key(case: Case) -> str:
@@ -124,13 +125,6 @@ def topology_family(case: Case) -> str:
         use = section["use"]
         _check_type(str, use=use)
     return Path(use).stem
-
-
-def is_of_first_release(folder: Path) -> bool:
-    """Return whether a case's run is of release 1, which keyed noise by request."""
-    place = folder / "manifest.json"
-    with reraise_as_corruption(place):
-        return place.is_file() and not from_json(place.read_text("utf-8")).get("keyed")
 
 
 def shown(value: Any) -> Any:
@@ -173,16 +167,22 @@ def read_sweep_plan(root: Path) -> Mapping[str, Any]:
             f"({cause(error)}); create one with 'dfl-unlearn sweep'"
         ) from error
     with reraise_as_corruption(place):
-        plan = from_json(text.decode())
-        _check_type(dict, plan=plan)
-        if plan["format"] not in (1, 2, PLAN_FORMAT):
-            raise UnsupportedFormatError(
-                f"{place}: must have the format 1, 2 or {PLAN_FORMAT}, got "
-                f"{validate.safe_repr(plan['format'])}; read it with the version that "
-                "wrote it"
-            )
+        plan = _in_present_format(place, from_json(text.decode()))
         _check_plan(plan)
     found: Mapping[str, Any] = plan
+    return found
+
+
+def _in_present_format(place: Path, stored: Any) -> dict[str, Any]:
+    """Return the upgraded content of a plan or a case."""
+    _check_type(dict, content=stored)
+    found: dict[str, Any] = upgraded(place.name, stored)
+    if found["format"] != RELEASE:
+        raise UnsupportedFormatError(
+            f"{place}: must have a format up to {RELEASE}, got "
+            f"{validate.safe_repr(found['format'])}; read it with the version that "
+            "wrote it"
+        )
     return found
 
 
@@ -219,7 +219,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
     _check_type(dict, axes=plan["axes"], base=plan.get("base", {}))
     _check_type(list, seeds=plan["seeds"], cases=plan["cases"])
     _check_counts(**{f"seeds[{k}]": seed for k, seed in enumerate(plan["seeds"])})
-    validate.integer(algorithms=plan.get("algorithms", 1), at_least=1, at_most=RELEASE)
+    validate.integer(algorithms=plan["algorithms"], at_least=1, at_most=RELEASE)
     validate.one_of(("exact", "leave_out"), influence=plan.get("influence", "exact"))
     _check_type(dict, options=plan.get("options", {}))
     for options in plan.get("options", {}).values():
@@ -279,6 +279,7 @@ def _load_case(
         point={axis: entry["point"][axis] for axis in plan["axes"]},
         seed=entry["seed"],
         folder=folder,
+        algorithms=plan["algorithms"],
         options=_object_options(plan, entry["point"]),
         **known,
     )
@@ -299,13 +300,7 @@ def _object_options(
 
 def _read_case(place: Path) -> dict[str, Any]:
     """Read the ``case.json`` of a complete case."""
-    told = from_json(place.read_text("utf-8"))
-    if told["format"] not in (1, FORMAT, DATED_FORMAT):
-        raise UnsupportedFormatError(
-            f"{place}: must have the format 1, {FORMAT} or {DATED_FORMAT}, got "
-            f"{validate.safe_repr(told['format'])}; read it with the version that "
-            "wrote it"
-        )
+    told = _in_present_format(place, from_json(place.read_text("utf-8")))
     _check_type(str, digest=told["digest"])
     seconds = _check_seconds(told["seconds"])
     refused = []
@@ -314,7 +309,7 @@ def _read_case(place: Path) -> dict[str, Any]:
         _check_type(str, **fields)
         refused.append(Refused(**fields))
     return {
-        "format": told["format"],
+        "notes_by_label": "notes_by_label" in told,
         "noted": tuple(notes_from_json(told)),
         "digest": told["digest"],
         "seconds": seconds,

@@ -25,7 +25,7 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     WORLDS,
 )
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, storable_row
-from dfl_unlearn.reporting.results.earlier_training_rows import rows_of_stored_training
+from dfl_unlearn.migrations.opened.training_rows import rows_of_stored_training
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,

@@ -50,8 +50,8 @@ class FolderOutbox:
     def kept(self, entry: LedgerEntry) -> Tensor | None:
         """Return the stored noised value of a release, or None.
 
-        A value with simulated noise may be missing: released versions stored none, and
-        a commit removes those that its certificate does not cover.
+        A value with simulated noise may be missing, because a commit removes those that
+        its certificate does not cover.
         """
         note = self._known.get(entry.release_id)
         if note is None or note["file"] is None:

@@ -1,12 +1,10 @@
 """The lists and the defaults of a study are those that ``simulate`` would take."""
 
-import json
 from dataclasses import replace
 
 import networkx as nx
 import numpy as np
 import pytest
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, SimulationConfig, Sweep, benchmark
@@ -36,17 +34,6 @@ def test_a_directed_graph_is_trained_as_simulate_trains_it():
     (case,) = benchmark(ARCS, DATA, rounds=4).view.cases
     assert run.config.trainer == dfl.PushSum()
     assert case.digest == run.digest
-
-
-def test_an_older_sweep_of_a_directed_graph_keeps_its_cases(tmp_path):
-    study = {"topology": ARCS, "data": DATA, "rounds": 4, "folder": tmp_path / "old"}
-    with algorithms_of(VERSION_0_6):
-        (first,) = benchmark(**study).view.cases
-    cases = benchmark(**study, seeds=[0, 1]).view.cases
-    assert cases[0].name == first.name
-    for case in cases:
-        config = json.loads((case.folder / "config.json").read_text())
-        assert config["training"]["trainer"]["use"] == "d-sgd"
 
 
 @pytest.mark.parametrize(

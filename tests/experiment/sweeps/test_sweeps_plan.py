@@ -11,9 +11,9 @@ from sweep_base import forgetting, tiny
 
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, to_config
-from dfl_unlearn.experiment.sweeps import Sweep, case_name, load_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
 from dfl_unlearn.experiment.sweeps.axes import split_at_top_level_commas
-from dfl_unlearn.experiment.sweeps.plan import MAX_ERRORS
+from dfl_unlearn.experiment.sweeps.plan import MAX_ERRORS, case_name_of_config
 
 
 def seen(sweep, *keys):
@@ -159,6 +159,9 @@ def test_two_cases_that_are_the_same_experiment_are_refused():
 
 
 def test_the_name_depends_on_what_changes_results_only():
+    def case_name(experiment):
+        return case_name_of_config(to_config(experiment))
+
     one = read_experiment(tiny())
     assert len(case_name(one)) == 12
     assert case_name(one) == case_name(replace(one, name="other"))

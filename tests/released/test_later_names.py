@@ -1,20 +1,17 @@
-"""A name or an option that a release adds leaves earlier programs as they were."""
+"""A name that a release adds leaves earlier programs as they were."""
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pandas as pd
 import pytest
-import torch
 
 import dfl_unlearn as dfl
-from dfl_unlearn._core import settings_serialization as serialization
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import audits
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
-from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.unlearning.contracts import baselines, unlearners
@@ -153,43 +150,3 @@ def test_a_folder_keeps_the_names_that_it_gave_to_objects(as_sweep, tmp_path):
     baselines.register("train-on")(entry_of("dfl_unlearn.later"))
     dfl.metrics.register("spread")(entry_of("dfl_unlearn.later"))
     assert finished_cases() == before != {}
-
-
-@pytest.mark.long
-def test_a_file_without_a_new_option_means_the_old_algorithm(monkeypatch, tmp_path):
-    stored = form_of(dfl.FineTune())
-    base = {"data": DATA, "topology": {"use": "ring", "n": 3}, "forget": [REQUEST]}
-    base["unlearning"] = ["fine-tune"]
-    sweep = dfl.Sweep(base=base, axes={"training.rounds": [2]})
-    dfl.run_sweep(sweep, tmp_path, jobs=1)
-
-    @dataclass(frozen=True, kw_only=True)
-    class FineTune(dfl.FineTune):
-        __module__ = dfl.FineTune.__module__
-        solver: str = "new"
-
-    def planned(last_release):
-        old = {"FineTune": {"solver": "old"}}
-        with monkeypatch.context() as patch:
-            patch.setitem(serialization.CHANGED_DEFAULTS, last_release, old)
-            assert protocol_of(stored) == FineTune(solver="old")
-            assert form_of(FineTune(solver="old")) == stored
-            assert form_of(FineTune()) == stored | {"solver": "new"}
-            (case,) = with_folder_version_defaults(tmp_path, sweep).cases()
-        finished = (tmp_path / "cases" / case.name).is_dir()
-        return case.experiment.unlearning[0].solver, finished
-
-    dfl.protocols.replace("fine-tune", FineTune)
-    assert planned(serialization.RELEASE) == ("old", True)
-    assert planned(serialization.RELEASE - 1) == ("new", False)
-
-
-@pytest.mark.parametrize("model", ["logistic", "mlp"])
-def test_fast_retrain_has_the_same_solver_in_a_run_of_the_first_release(model):
-    data = dfl.PeerData.load("gaussian-classes", peers=4, partition="dirichlet")
-    run = dfl.simulate("path", data, model, rounds=3)
-    now, first = (
-        dfl.unlearn(each, REQUEST, dfl.FastRetrain(hops=9))
-        for each in (run, replace(run, keyed=False))
-    )
-    assert torch.equal(now.state.params, first.state.params)

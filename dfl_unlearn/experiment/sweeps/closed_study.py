@@ -1,0 +1,87 @@
+"""Studies that other algorithms began: they give their results, but take no case."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NoReturn
+
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.errors import ConfigMismatchError
+from dfl_unlearn.experiment.sweeps.case_input_digests import (
+    input_digests,
+    inputs_of,
+    with_original_initial_weights,
+)
+from dfl_unlearn.experiment.sweeps.plan import Sweep, case_tables
+from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
+from dfl_unlearn.migrations.opened.experiments import is_same_call
+from dfl_unlearn.migrations.release import LAST_TO_REPEAT, RELEASE, version_name
+from dfl_unlearn.reporting.results.sweep_cases import (
+    PLAN,
+    Case,
+    read_cases,
+    read_sweep_plan,
+)
+
+_log = logging.getLogger(__name__)
+
+
+def is_closed(root: Path) -> bool:
+    """Return whether a folder holds a study of other algorithms."""
+    return (root / PLAN).is_file() and read_sweep_plan(root)["algorithms"] != RELEASE
+
+
+def refuse_to_extend(root: Path, wish: str) -> NoReturn:
+    """Refuse a call that would add to a closed study."""
+    version = version_name(read_sweep_plan(root)["algorithms"])
+    raise ConfigMismatchError(
+        f"{root}: must have been begun by the present algorithms to {wish}, got a "
+        f"study of version {version}; run this call in a new folder, and read the "
+        "stored results with BenchmarkResult.of(folder) or dfl-unlearn report, or use "
+        f"version {LAST_TO_REPEAT}"
+    )
+
+
+def finished_cases(root: Path, *, retry_failed: bool) -> Sequence[Case]:
+    """Return the cases of a closed study, unless one of them is left to run."""
+    plan = read_sweep_plan(root)
+    cases = read_cases(root, plan, plan["name"])
+    for case in cases:
+        is_retried = retry_failed and case.status == "failed" and case.has_crashed
+        if is_retried or case.status in ("partial", "missing"):
+            refuse_to_extend(root, f"finish its case {case.name}")
+    return cases
+
+
+def repeated_cases(sweep: Sweep, root: Path, *, retry_failed: bool) -> Sequence[Case]:
+    """Return the stored case for each of a sweep's, if its call began the closed study.
+
+    Raises:
+        ConfigMismatchError: If the call differs, or the study is not finished.
+    """
+    stored, cases = read_sweep_plan(root), sweep.cases()
+    objects = with_original_initial_weights(root, sweep.objects)
+    digests = input_digests({x.name: inputs_of(x.experiment, objects) for x in cases})
+    stated = serialize_plan(sweep, cases, digests)
+    if [x.seed for x in cases] != [entry["seed"] for entry in stored["cases"]]:
+        refuse_to_extend(root, "take other cases")
+    base = "given" if "given" in stored else "base"
+    for new, old in zip(stated["cases"], stored["cases"], strict=True):
+        with reraise_as_corruption(root / PLAN):
+            then = case_tables(stored[base], old["point"], old["seed"])
+        now = case_tables(stated[base], new["point"], new["seed"])
+        if not is_same_call(now, then, stored["algorithms"]):
+            refuse_to_extend(root, "take other settings")
+        if new.get("inputs") != old.get("inputs"):
+            refuse_to_extend(root, "take objects or code with other digests")
+    return finished_cases(root, retry_failed=retry_failed)
+
+
+def warn_of_stored_results(root: Path) -> None:
+    """Say that a closed study's results are not those of the present algorithms."""
+    _log.warning(
+        "%s holds the results of version %s, which are returned as they were stored; "
+        "use a new folder for those of the present algorithms and defaults",
+        root,
+        version_name(read_sweep_plan(root)["algorithms"]),
+    )
