@@ -12,7 +12,6 @@ from dfl_unlearn.data.poisoning import (
     _require_classification,
     _with_poisoned_store,
 )
-from dfl_unlearn.data.resolve_request import with_peer_order
 from dfl_unlearn.rng import RngTree
 
 
@@ -56,4 +55,4 @@ def mislabelled(
     shift = torch.from_numpy(shifts[list(request.items[0])])
     labels[index] = (labels[index] + shift) % data.num_classes
     poisoned = _with_poisoned_store(data, data.store.inputs, labels, "mislabelled")
-    return poisoned, with_peer_order(request, data)
+    return poisoned, request

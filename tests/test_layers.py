@@ -75,6 +75,8 @@ BACK_REFERENCES = {
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
     ("simulation.trained_run", "simulation.run_summary"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
+    ("data.forget", "data.resolve_request"),  # ForgetRequest.resolve
+    ("data.graph_requests", "data.forget"),  # with_node_indices
     # For graph methods and graph requests only:
     ("unlearning.protocols.at_peer.protocol", "graph.at_peer"),
     ("reporting.results.run_view", "graph.verify"),
@@ -85,8 +87,6 @@ BACK_REFERENCES = {
     ("data.class_counts", "data.peer_data"),
     ("data.peer_data_checks", "data.peer_data"),
     ("data.request_repr", "data.forget"),
-    ("data.resolve_request", "data.forget"),
-    ("data.graph_requests", "data.forget"),
     ("evaluation.metrics", "evaluation.evaluation_view"),
     ("models.modules.dry_run", "models.flat"),
 }

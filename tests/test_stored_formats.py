@@ -243,7 +243,7 @@ def test_a_network_that_changed_since_the_kill_changes_nothing(project, monkeypa
     assert run.digest == wanted.digest
     assert outcome.request.items == whole.request.items
     write_ring(4)
-    (asked,) = resolved_requests(experiment(), run.data, run.topology.labels)
+    (asked,) = resolved_requests(experiment(), run.data, run.topology)
     assert outcome.request.items == asked.items
 
 

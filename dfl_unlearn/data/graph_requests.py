@@ -6,7 +6,7 @@ edges are positions in that list. No resolved request holds a name.
 
 import numbers
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -14,14 +14,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peers
+from dfl_unlearn._core.roster import Roster, as_integer
 from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.record_lookup import check_text_is_anonymous
 from dfl_unlearn.data.source_records import Index, Texts, id_text, id_values
-from dfl_unlearn.errors import InvalidForgetSetError
+from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 
 if TYPE_CHECKING:
-    from dfl_unlearn.data.forget import ForgetRequest
+    from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 
 
 def node_text(name: object) -> str:
@@ -87,54 +89,92 @@ def stated_items(request: "ForgetRequest") -> tuple[tuple[Any, ...], tuple[Any, 
     return nodes, tuple((names[u], names[v]) for u, v in request.edges)
 
 
+def node_owners(request: "ForgetRequest", data: PeerData) -> Index:
+    """Return the owner of each node; reject data that are not nodes."""
+    if data.node_owner is None:
+        raise UnsupportedRequestError(
+            "request: must be about samples (samples, class, peer) for these data, got "
+            f"kind {request.kind!r}; for a graph, train on the data and the model from "
+            "dfl_unlearn.graph.peers_of"
+        )
+    return data.node_owner
+
+
 def with_node_indices(
     request: "ForgetRequest", names: Texts | None, n: int
-) -> "ForgetRequest":
+) -> "ResolvedRequest":
     """Look up a request's names among n nodes; without names, they are the indices."""
-    if not request.ids:
+    from dfl_unlearn.data.forget import ResolvedRequest
+
+    if isinstance(request, ResolvedRequest):
         return request
-    check_text_is_anonymous(
-        request.ids, reason=request.reason, request_id=request.request_id
-    )
-    holders = defaultdict(list)
-    for node, name in enumerate(map(str, range(n)) if names is None else names):
-        holders[name].append(node)
-    if unknown := [name for name in request.ids if not name or name not in holders]:
-        remedy = "correct them, or leave out those that are already forgotten"
-        if names is None:
-            remedy = "this graph has no names: give indices, or use from_networkx"
-        raise InvalidForgetSetError(
-            "nodes: must be names of the graph's nodes, got the unknown "
-            f"{first_few(unknown, quoted=True)}; {remedy}"
-        )
-    if shared := [name for name in request.ids if len(holders[name]) > 1]:
-        raise InvalidForgetSetError(
-            f"nodes: must name one node each, got {first_few(shared, quoted=True)}, "
-            "which several have as text; give their indices with by='index'"
-        )
-    index = [holders[name][0] for name in request.ids]
+    stated = request.ids
+    place: Sequence[int] = range(len(stated))
+    if not stated:
+        numbers = sorted({*request.nodes, *chain(*request.edges)})
+        if request.by_index or not _are_other_integers(names, numbers):
+            return ResolvedRequest.of(request, by_index=True)
+        stated, place = tuple(map(str, numbers)), numbers
+    index = dict(zip(place, _indices_of(stated, request, names, n), strict=True))
     ends = ((index[u], index[v]) for u, v in request.edges)
-    return replace(
+    return ResolvedRequest.of(
         request,
-        ids=(),
         by_index=True,
         items=tuple(tuple(sorted(index[k] for k in own)) for own in request.items),
         edges=tuple(sorted((min(pair), max(pair)) for pair in ends)),
     )
 
 
-def with_owners(request: "ForgetRequest", owner: Index) -> "ForgetRequest":
+def _are_other_integers(names: Texts | None, numbers: Sequence[int]) -> bool:
+    """Return whether the names are integers, and these are not just their indices."""
+    if names is None or all(
+        0 <= k < len(names) and names[k] == str(k) for k in numbers
+    ):
+        return False
+    return all(as_integer(name) is not None for name in names if name)  # "" is erased
+
+
+def _indices_of(
+    stated: Sequence[str], request: "ForgetRequest", names: Texts | None, n: int
+) -> list[int]:
+    """Return the index of the node with each name."""
+    check_text_is_anonymous(
+        stated, reason=request.reason, request_id=request.request_id
+    )
+    holders = defaultdict(list)
+    for node, name in enumerate(map(str, range(n)) if names is None else names):
+        holders[name].append(node)
+    if unknown := [name for name in stated if not name or name not in holders]:
+        remedy = "leave out forgotten ones, or add by='index' for indices"
+        if names is None:
+            remedy = "this graph has no names: give indices, or use from_networkx"
+        raise InvalidForgetSetError(
+            "nodes: must be names of the graph's nodes, got the unknown "
+            f"{first_few(unknown, quoted=True)}; {remedy}"
+        )
+    if shared := [name for name in stated if len(holders[name]) > 1]:
+        raise InvalidForgetSetError(
+            f"nodes: must name one node each, got {first_few(shared, quoted=True)}, "
+            "which several have as text; give their indices with by='index'"
+        )
+    return [holders[name][0] for name in stated]
+
+
+def with_owners(
+    request: "ResolvedRequest", owner: Index, roster: Roster
+) -> "ResolvedRequest":
     """Look up the owners of a request by indices, or check those that it states."""
     for node in chain(request.nodes, *request.edges):
         if not 0 <= node < len(owner):
             raise InvalidForgetSetError(
                 f"nodes: must be in 0..{len(owner) - 1}, got {node}; this graph "
-                f"has {len(owner)} nodes. If that is a node's name, add by='name'"
+                f"has {len(owner)} nodes"
             )
         if not request.any_owner and owner[node] not in request.peers:
             raise InvalidForgetSetError(
-                f"nodes: must belong to peer {first_few(request.peers)}, got node "
-                f"{node} of peer {owner[node]}; leave out the peer, which also skips "
+                f"nodes: must belong to {format_peers(roster.names, request.peers)}, "
+                f"got the node with the index {node} of peer "
+                f"{roster.label(owner[node])}; leave out the peer, which also skips "
                 "edges between peers"
             )
     edges = [(u, v) for u, v in request.edges if owner[u] == owner[v]]
@@ -146,7 +186,9 @@ def with_owners(request: "ForgetRequest", owner: Index) -> "ForgetRequest":
     return _of_items(request, request.nodes, edges, owner)
 
 
-def part_of_owner(request: "ForgetRequest", peer: int, owner: Index) -> "ForgetRequest":
+def part_of_owner(
+    request: "ResolvedRequest", peer: int, owner: Index
+) -> "ResolvedRequest":
     """Return the part of a resolved request that one of its owners holds."""
     nodes = [node for node in request.nodes if owner[node] == peer]
     edges = [edge for edge in request.edges if owner[edge[0]] == peer]
@@ -154,11 +196,11 @@ def part_of_owner(request: "ForgetRequest", peer: int, owner: Index) -> "ForgetR
 
 
 def _of_items(
-    request: "ForgetRequest",
+    request: "ResolvedRequest",
     nodes: Sequence[int],
     edges: Sequence[tuple[int, int]],
     owner: Index,
-) -> "ForgetRequest":
+) -> "ResolvedRequest":
     """Return the request for these nodes and edges, grouped by their owners."""
     peers = sorted({int(owner[node]) for node in chain(nodes, *edges)})
     items = [tuple(node for node in nodes if owner[node] == peer) for peer in peers]
@@ -176,33 +218,16 @@ def _of_items(
     )
 
 
-def index_warning(request: "ForgetRequest", names: Texts | None) -> str:
-    """Return a warning if an index may have been meant as a name; it names no node."""
-    if names is None or request.ids or request.by_index:
+def skipped_edges_warning(request: "ForgetRequest", data: PeerData) -> str:
+    """Return a warning if a request names edges between peers, else ""."""
+    if not (request.any_owner and request.edges) or data.node_owner is None:
         return ""
-    known = set(names)
-    given = {k for k in chain(request.nodes, *request.edges) if 0 <= k < len(names)}
-    doubtful = sum(str(k) in known and str(k) != names[k] for k in given)
-    if not doubtful:
-        return ""
-    return (
-        "the nodes are taken as indices, but other nodes have "
-        f"{doubtful:,} of these numbers as their names; add by='name' for those, or "
-        "by='index' to confirm"
-    )
+    skipped = len(request.edges) - len(request.resolve(data).edges)
+    edges = counted(skipped, "edge")
+    return f"skipped {edges} between peers, on which no peer trains" if skipped else ""
 
 
-def graph_warnings(request: "ForgetRequest", data: PeerData) -> Iterator[str]:
-    """Yield what a user may not expect of a graph request; texts may be empty."""
-    yield index_warning(request, data.node_names)
-    if request.any_owner and request.edges and data.node_owner is not None:
-        skipped = len(request.edges) - len(request.resolve(data).edges)
-        if skipped:
-            edges = counted(skipped, "edge")
-            yield f"skipped {edges} between peers, on which no peer trains"
-
-
-def describe_items(request: "ForgetRequest", names: Texts | None) -> dict[str, str]:
+def describe_items(request: "ResolvedRequest", names: Texts | None) -> dict[str, str]:
     """Name the first few nodes and edges of a request by indices."""
 
     def shown(node: int) -> str:

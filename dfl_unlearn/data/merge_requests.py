@@ -6,20 +6,24 @@ from dataclasses import replace
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.data.resolve_request import local_indices, with_peer_order
+from dfl_unlearn.data.resolve_request import local_indices, looked_up
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
+from dfl_unlearn.topology.graph import Topology
 
 
-def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest:
+def coalesce(
+    requests: Sequence[ForgetRequest], data: PeerData, topology: Topology | None = None
+) -> ResolvedRequest:
     """Merge several requests into one, to be corrected and released once.
 
     All requests are resolved against the same data, and the result forgets the union of
     their samples. A whole-peer request contributes all samples that the peer still
     holds.
 
-    There must be at least one request; they may have any owners and kinds.
+    There must be at least one request; they may have any owners and kinds. The owners
+    have the names of ``topology``, or else those of the data.
 
     Returns:
         A resolved request of kind ``samples`` without an id. Its ``coalesced`` lists
@@ -56,15 +60,15 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
             "out or choose others"
         )
     chosen = np.zeros(len(data.store), dtype=np.bool_)
-    looked_up = [one.looked_up(data) for one in requests]
-    tests = tuple(sorted({item for one in looked_up for item in one.test_items}))
-    for one in looked_up:
+    found = [looked_up(one, data, topology) for one in requests]
+    tests = tuple(sorted({item for one in found for item in one.test_items}))
+    for one in found:
         if not (one.is_nothing and one.test_items):
             chosen |= one.resolve(data).mask(data)
     if not chosen.any():
-        return replace(looked_up[0], test_items=tests, request_id="")
+        return replace(found[0], test_items=tests, request_id="")
     owners = tuple(np.unique(data.owner[chosen]).tolist())
-    merged = ForgetRequest(
+    return ResolvedRequest(
         kind="samples",
         peers=owners,
         items=local_indices(data, chosen, owners),
@@ -73,8 +77,4 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
         reason="; ".join(dict.fromkeys(one.reason for one in requests if one.reason)),
         coalesced=tuple(names),
         test_items=tests,
-    ).resolve(data)
-    # An index that a user gave counts the graph's nodes, whatever the data's order.
-    if all(one.peer_order or not one.peers for one in requests):
-        return with_peer_order(merged, data)
-    return merged
+    ).resolve(data, topology)

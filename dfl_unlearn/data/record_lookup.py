@@ -12,11 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.roster import Roster
 from dfl_unlearn._core.wording import counted, first_few
-from dfl_unlearn.data.labels import Value, is_erased
+from dfl_unlearn.data.labels import Value, are_names, is_erased
 from dfl_unlearn.data.peer_data import REMOVED, PeerData
 from dfl_unlearn.data.source_records import Index, Texts, id_text, id_values
-from dfl_unlearn.errors import InvalidForgetSetError
+from dfl_unlearn.errors import DflUnlearnError, InvalidForgetSetError, UnknownPeerError
 
 Mask = NDArray[np.bool_]
 
@@ -113,14 +114,26 @@ def locate_records(data: PeerData, ids: Sequence[str]) -> tuple[Mask, Index]:
     return _among(train, keys) & data.keep, np.flatnonzero(_among(test, keys) & tested)
 
 
-def class_index_warning(data: PeerData, index: int) -> str:
-    """Return a warning if a class's label differs from its index, else ""."""
-    classes = data.classes or ()
-    if index >= len(classes) or str(classes[index]) == str(index):
-        return ""
-    return (
-        f"class {index} is the one with the label {validate.safe_repr(classes[index])}"
-        "; to name a class by its label, use class_(label=...) or --label"
+def class_index(
+    data: PeerData, given: Value, argument: str, error: type[DflUnlearnError]
+) -> int:
+    """Return the index of a class; an integer is a label if the labels are integers."""
+    if not data.num_classes:
+        raise error(
+            f"{argument}: must be left out for a regression, which has no classes, got "
+            f"{validate.safe_repr(given)}; choose samples instead"
+        )
+    labels = tuple(data.classes or range(data.num_classes))
+    roster = Roster(tuple(map(str, labels)), is_anonymous=data.classes is None)
+    with suppress(UnknownPeerError):
+        return roster.index(given)
+    allowed = f"in 0..{len(labels) - 1}"
+    if isinstance(given, str) or (roster.has_names and not are_names(labels)):
+        more = " and others" * (len(labels) > 20)
+        allowed = f"one of the labels {validate.safe_repr(labels[:20])}{more}"
+    raise error(
+        f"{argument}: must be {allowed}, got {validate.safe_repr(given)}; give the "
+        "class as it appears in the labels"
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from dfl_unlearn._core import peer_names, validate
 from dfl_unlearn._core.wording import counted, first_few
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.graph_requests import describe_items
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.record_lookup import (
@@ -18,40 +18,35 @@ from dfl_unlearn.data.record_lookup import (
 
 
 def describe_request(
-    request: ForgetRequest,
+    request: ResolvedRequest,
     labels: Sequence[str],
     data: PeerData | None = None,
-    *,
-    indices: bool = True,
 ) -> str:
-    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``.
-
-    Without ``indices``, peers and classes have only the user's names, as in figures.
+    """Describe a forget set briefly, e.g. ``all data of peer bob``.
 
     Returns:
         The description, with the request's round if it has one.
     """
-    what = _describe_forget_set(request, labels, data, indices=indices)
+    what = _describe_forget_set(request, labels, data)
     return what + describe_arrival(request.round)
 
 
 def describe_with_size(
-    request: ForgetRequest,
+    request: ResolvedRequest,
     labels: Sequence[str],
     data: PeerData,
-    *,
-    indices: bool = True,
 ) -> str:
     """Return ``describe_request``, with the number of samples of a peer or a class."""
-    what = describe_request(request.undated, labels, data, indices=indices)
+    what = describe_request(request.undated, labels, data)
     if request.kind in ("peer", "class") and not request.is_nothing:
         size = describe_size(request, labels, data)
-        joins_name = indices and len(request.peers) == 1 and what.endswith(")")
-        what = f"{what[:-1]}, {size})" if joins_name else f"{what} ({size})"
+        what = f"{what} ({size})"
     return what + describe_arrival(request.round)
 
 
-def describe_size(request: ForgetRequest, labels: Sequence[str], data: PeerData) -> str:
+def describe_size(
+    request: ResolvedRequest, labels: Sequence[str], data: PeerData
+) -> str:
     """Count the samples, so that they do not seem to be the last named owner's."""
     size = counted(request.size(data), "sample")
     if len(request.peers) > 1 and peer_names.has_names(labels):
@@ -65,70 +60,50 @@ def describe_arrival(round: int | None) -> str:
 
 
 def _describe_forget_set(
-    request: ForgetRequest,
+    request: ResolvedRequest,
     labels: Sequence[str],
     data: PeerData | None,
-    *,
-    indices: bool,
 ) -> str:
     if request.is_nothing or request.is_held_out:
         return "no training sample" if request.test_items else "nothing"
-    if request.selection == "records":
-        return counted(len(set(request.ids)), "record")
-    if request.selection == "poisoned":
-        return "the poisoned samples"
-    owners = "each peer in turn" if request.kind == "peer" else "all peers"
+    owners = describe_peers(request.peers, labels)
     if request.any_owner:
         owners = "the graph"
-    elif request.peers:
-        owners = describe_peers(request.peers, labels, indices=indices)
     if request.is_whole_peers and not peer_names.has_names(labels):
         return f"all data of peers {first_few(request.peers)}"
     if request.is_whole_peers:
         return f"all data of {owners}"
     if request.kind == "peer":
-        leaving = request.leaves and request.selection == "given"
-        return f"all data of {'departing ' if leaving else ''}{owners}"
+        return f"all data of {'departing ' if request.leaves else ''}{owners}"
     if request.kind == "class":
-        return f"{describe_class(request, data, indices=indices)} of {owners}"
+        return f"{describe_class(request, data)} of {owners}"
     if request.about_graph:
         sizes = {"node": sum(map(len, request.items)), "edge": len(request.edges)}
         parts = " and ".join(counted(n, what) for what, n in sizes.items() if n)
         return (
             f"{'features of ' * (request.kind == 'node_features')}{parts} of {owners}"
         )
-    if not request.items:
-        return f"{request.fraction:g} of the samples of {owners}"
     return f"{counted(request.group_size, 'sample')} of {owners}"
 
 
-def describe_peers(
-    peers: Sequence[int], labels: Sequence[str], *, indices: bool = True
-) -> str:
+def describe_peers(peers: Sequence[int], labels: Sequence[str]) -> str:
     """Name one peer or the first few; several without names are only counted."""
-    name_of = peer_names.format_peer_id if indices else peer_names.name_of_peer
-    if len(peers) == 1:
-        return f"peer {name_of(labels, peers[0])}"
-    if not peer_names.has_names(labels):
+    if len(peers) > 1 and not peer_names.has_names(labels):
         return f"{len(peers)} peers"
-    return f"peers {first_few([name_of(labels, i) for i in peers])}"
+    return peer_names.format_peers(labels, peers)
 
 
-def describe_class(
-    request: ForgetRequest, data: PeerData | None, *, indices: bool = True
-) -> str:
-    """Name a request's class by its label, and by its index where that differs."""
-    index, label = request.class_id, request.label
-    if index is None:
-        return f"label {validate.safe_repr(label)}"
+def describe_class(request: ResolvedRequest, data: PeerData | None) -> str:
+    """Name a request's class by its label."""
+    index = request.class_id
+    assert index is not None
     if data is None or data.classes is None or index >= data.num_classes:
         return f"class {index}"
-    named = f"label {validate.safe_repr(data.classes[index])}"
-    return f"{named} (class {index})" if indices else named
+    return f"label {validate.safe_repr(data.classes[index])}"
 
 
 def describe_records(
-    request: ForgetRequest, data: PeerData, *, held_out: bool = True
+    request: ResolvedRequest, data: PeerData, *, held_out: bool = True
 ) -> dict[str, str]:
     """Name the records of a resolved request, for the user who made it.
 

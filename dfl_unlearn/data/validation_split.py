@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 
 from dfl_unlearn.data.batch import label_groups
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError
 from dfl_unlearn.rng import RngTree
@@ -15,7 +15,7 @@ _EVERY = 5
 
 
 def with_validation_as_test(
-    data: PeerData, requests: Iterable[ForgetRequest], seed: int
+    data: PeerData, requests: Iterable[ResolvedRequest], seed: int
 ) -> PeerData:
     """Hold out a fifth of each peer's samples, by class, in place of the test set.
 

@@ -56,7 +56,7 @@ def topology_after_request(
             f"departure: must be 'relay' for a run with {' and '.join(causes)}, got "
             f"'leave'; use departure='relay', or train without {' or '.join(causes)}"
         )
-    return without_peer(topology, request.numbered(topology).requester)
+    return without_peer(topology, topology.peer_index(request.requester))
 
 
 def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:

@@ -18,7 +18,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.data.batch import label_groups
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.data.subsampled_test_set import (
@@ -178,7 +178,7 @@ class EvaluationView:
     reference: PeerState | None
     model: FlatModel
     data: PeerData
-    request: ForgetRequest
+    request: ResolvedRequest
     topology: Topology
     outcome: Outcome
     holdout: TensorBatch

@@ -35,7 +35,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats, Mask
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch, concat_batches
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.reuse import last_result
 from dfl_unlearn.engine.personal_state import tensors_digest
@@ -378,8 +378,8 @@ def _run_bytes(run: TrainedRun) -> int:
 
 
 def _shadow_data_and_request(
-    view: EvaluationView, targets: Targets, held: Mask, request: ForgetRequest
-) -> tuple[PeerData, ForgetRequest]:
+    view: EvaluationView, targets: Targets, held: Mask, request: ResolvedRequest
+) -> tuple[PeerData, ResolvedRequest]:
     """Return the data of one shadow, and the request that forgets its targets."""
     data = view.data
     kept = data.keep & ~view.request.mask(data)
@@ -405,9 +405,12 @@ def _shadow_data_and_request(
         feature_bound=data.feature_bound,
     )
     if request.kind == "peer":
-        return shadow, ForgetRequest.whole_peer(targets.peer, round=request.round)
+        return shadow, ResolvedRequest(
+            kind="peer", peers=(targets.peer,), round=request.round
+        )
     rows_gone = range(first, first + len(gone))
-    return shadow, ForgetRequest.samples(targets.peer, rows_gone, round=request.round)
+    asked = ForgetRequest.samples(targets.peer, rows_gone, round=request.round)
+    return shadow, ResolvedRequest.of(asked)
 
 
 def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
@@ -72,7 +72,10 @@ def peer_sample_note(
 
 
 def sample_notes(
-    run: TrainedRun, request: ForgetRequest, peers: Sequence[int], named: Sequence[str]
+    run: TrainedRun,
+    request: ResolvedRequest,
+    peers: Sequence[int],
+    named: Sequence[str],
 ) -> Iterator[str]:
     """Yield a sentence on the sample of peers, and one on the samples of the sets."""
     data = run.data

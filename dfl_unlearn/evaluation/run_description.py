@@ -7,7 +7,7 @@ from dfl_unlearn._core.key_value_format import (
     format_settings_line,
     non_default_settings,
 )
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _NO_RESULT = (
@@ -25,7 +25,7 @@ _NO_RESULT = (
 """Configuration settings in which replicates may differ."""
 
 
-def describe_replicate_settings(run: TrainedRun, request: ForgetRequest) -> str:
+def describe_replicate_settings(run: TrainedRun, request: ResolvedRequest) -> str:
     """Return the settings that replicates share, as ``key=value`` words.
 
     Covers topology, data, model, training and request, as far as they have a name or a

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.joined_peers import (
     Identities,
@@ -66,14 +67,15 @@ def check_events(
                 topology = topology_after_join(
                     topology, config, event.join or None, name
                 )
-                samples, known = everyone.local(peer), Identities.of(everyone, peer)
+                samples = everyone.local(Position(peer))
+                known = Identities.of(everyone, peer)
                 check_not_forgotten(data, known)
                 data = with_peer_samples(data, samples, topology.labels[-1], known)
             else:
                 assert event.forget is not None
                 assert event.unlearning is not None
                 check_undated([event.forget], "an event")
-                request = _named(event.forget, k).numbered(topology).resolve(data)
+                request = _named(event.forget, k).resolve(data, topology)
                 inputs = event.unlearning, label_of(event.unlearning), topology, model
                 check_before_training(config, request, *inputs, data.num_classes)
                 if is_private and "samples" in (
@@ -121,7 +123,7 @@ def apply_events(
             tell(f"peer {peer} joins after round {run.state.round}")
             run = join_peer(
                 run,
-                scaled_like(data, run.data).local(peer),
+                scaled_like(data, run.data).local(Position(peer)),
                 neighbors=event.join or None,
                 name=_name(data, peer),
                 **vars(Identities.of(data, peer)),

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.graph_requests import node_text, with_node_indices
 from dfl_unlearn.data.source_records import Texts, id_values
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsupportedRequestError
@@ -287,6 +287,17 @@ class GraphDelta:
         return np.unique(np.concatenate(named))
 
 
+def on_one_graph(request: ForgetRequest, graph: GraphData) -> ResolvedRequest:
+    """Look up the nodes of a request for a single model's graph."""
+    validate.of_type(ForgetRequest, request=request)
+    if not request.about_graph:
+        raise UnsupportedRequestError(
+            f"request: must be about a graph, got kind {request.kind!r}; make it with "
+            "ForgetRequest.graph"
+        )
+    return with_node_indices(request, graph.names, graph.n)
+
+
 def apply_request(
     graph: GraphData, request: ForgetRequest, *, missing_ok: bool = False
 ) -> tuple[GraphData, GraphDelta]:
@@ -301,13 +312,7 @@ def apply_request(
         InvalidForgetSetError: If it names nonexistent or already deleted items, or
             leaves no training node.
     """
-    validate.of_type(ForgetRequest, request=request)
-    if not request.about_graph:
-        raise UnsupportedRequestError(
-            f"request: must be about a graph, got kind {request.kind!r}; make it with "
-            "ForgetRequest.graph"
-        )
-    request = with_node_indices(request, graph.names, graph.n)
+    request = on_one_graph(request, graph)
     nodes = np.array(request.nodes, dtype=np.int64)
     if missing_ok:
         nodes = np.intersect1d(nodes, np.flatnonzero(graph.alive))

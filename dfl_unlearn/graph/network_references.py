@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan
@@ -66,7 +66,7 @@ def _solved(run: TrainedRun, protocol: FastRetrain | NewtonFisher) -> TrainedRun
     """Run a protocol's solver on all of the run's nodes, without spending budget."""
     requester = int(run.data.retained.argmax())
     # A request for a test sample has a requester, and removes no training sample.
-    request = ForgetRequest(
+    request = ResolvedRequest(
         kind="samples",
         peers=(requester,),
         items=((),),

@@ -24,7 +24,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedModelError
@@ -63,7 +63,7 @@ class CarriedRequest:
             model reveals about this and all earlier forget sets.
     """
 
-    request: ForgetRequest
+    request: ResolvedRequest
     settings: str
     hidden: bool
 
@@ -73,7 +73,9 @@ class CarriedRequest:
         return self.request.request_id
 
 
-def assign_request_id(trained: "TrainedGraph", request: ForgetRequest) -> ForgetRequest:
+def assign_request_id(
+    trained: "TrainedGraph", request: ResolvedRequest
+) -> ResolvedRequest:
     """Return the request with an id that is unique in the GNN's history.
 
     A request without an id gets ``r0``, ``r1``, … by the number of earlier requests.
@@ -104,7 +106,7 @@ def describe_method(name: str, method: object, budget: object) -> str:
 
 
 def attempt_identity(
-    trained: "TrainedGraph", request: ForgetRequest, how: str
+    trained: "TrainedGraph", request: ResolvedRequest, how: str
 ) -> Attempt:
     """Return the identity shared by all releases of an attempt.
 
@@ -133,7 +135,7 @@ def attempt_identity(
     )
 
 
-def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
+def rejected_item_ids(request: ResolvedRequest, n: int) -> Numbers:
     """Return ids for the data of a rejected request on n nodes, for ``Refusals``.
 
     Only what the request names is encoded, because a node's edges are not public. The
@@ -145,7 +147,7 @@ def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
     )
 
 
-def overlapping_item_ids(request: ForgetRequest, n: int) -> Numbers:
+def overlapping_item_ids(request: ResolvedRequest, n: int) -> Numbers:
     """Return the rejected item ids that overlap with a request on an n-node graph.
 
     A node overlaps with its features and all its edges.
@@ -168,7 +170,7 @@ def _graph_item_ids(
     return -1 - np.concatenate([nodes, n + features, 2 * n + ends, 3 * n + pairs])
 
 
-def _requested_items(request: ForgetRequest) -> tuple[Numbers, Numbers, Numbers]:
+def _requested_items(request: ResolvedRequest) -> tuple[Numbers, Numbers, Numbers]:
     """Return the nodes, the nodes' features and the edges that a request names."""
     named = np.array(request.nodes, dtype=np.int64)
     edges = np.array(request.edges, dtype=np.int64).reshape(-1, 2)
@@ -177,7 +179,7 @@ def _requested_items(request: ForgetRequest) -> tuple[Numbers, Numbers, Numbers]
     return named, named[:0], edges
 
 
-def _request_key(request: ForgetRequest) -> tuple[Any, ...]:
+def _request_key(request: ResolvedRequest) -> tuple[Any, ...]:
     return (
         request.kind,
         request.peers,
@@ -324,7 +326,7 @@ def fit(
         retain=rows,
         forget_rows=nodes[:0],
         retain_rows=nodes,
-        request=ForgetRequest.nothing(),
+        request=ResolvedRequest.nothing(),
         num_classes=model.graph.num_classes,
     )
     work = LocalWork(task, rng)

@@ -8,7 +8,7 @@ from typing import Protocol
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import Index
 from dfl_unlearn.models.held_data import ModelWithData
@@ -99,5 +99,5 @@ class ModelOnGraph(ModelWithData):
         """Return the model on the graph after a request."""
 
     @abstractmethod
-    def with_removed(self, requests: Sequence[ForgetRequest]) -> "ModelOnGraph":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "ModelOnGraph":
         """Return the model without what requests name, which may be gone already."""

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import REMOVED, PeerData
 from dfl_unlearn.data.source_records import Index, Texts, by_position, find
 from dfl_unlearn.models.flat import FlatModel
@@ -32,7 +32,7 @@ class ModelWithData(FlatModel, ABC):
         can_grow: Whether records may be appended, as for a peer that is to join.
     """
 
-    removed: tuple[ForgetRequest, ...] = ()
+    removed: tuple[ResolvedRequest, ...] = ()
     contents: str
     editing: str
     can_grow = False
@@ -75,7 +75,7 @@ class ModelWithData(FlatModel, ABC):
         """Return the index of the record with each checksum, or -1."""
         return find(checksums, self.record_checksums())
 
-    def with_removed(self, requests: Sequence[ForgetRequest]) -> "ModelWithData":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "ModelWithData":
         """Return the model without what requests name, which may be gone already."""
         return self
 

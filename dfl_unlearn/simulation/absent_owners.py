@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.failures.plan import FaultPlan, ScheduledChurn
 from dfl_unlearn.engine.state import PeerState
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
-def announcer(run: "TrainedRun", request: ForgetRequest) -> int:
+def announcer(run: "TrainedRun", request: ResolvedRequest) -> int:
     """Return the requester if it is up within ``patience``, else a peer that is up."""
     draws, requester = run.faults(), request.requester
     if draws is None:
@@ -34,12 +34,12 @@ def announcer(run: "TrainedRun", request: ForgetRequest) -> int:
     return requester if substitute is None else substitute
 
 
-def departed_owners(run: "TrainedRun", request: ForgetRequest) -> list[int]:
+def departed_owners(run: "TrainedRun", request: ResolvedRequest) -> list[int]:
     """Return the owners that have left permanently."""
     return sorted(set(departed_peers(run)).intersection(request.peers))
 
 
-def retain_set(run: "TrainedRun", request: ForgetRequest) -> PeerData:
+def retain_set(run: "TrainedRun", request: ResolvedRequest) -> PeerData:
     """Return the data without the forget set and a departed owner's other samples."""
     data = run.data.without(request)
     if gone := departed_owners(run, request):
@@ -47,13 +47,13 @@ def retain_set(run: "TrainedRun", request: ForgetRequest) -> PeerData:
     return data
 
 
-def lacks_owner(run: "TrainedRun", request: ForgetRequest) -> bool:
+def lacks_owner(run: "TrainedRun", request: ResolvedRequest) -> bool:
     """Return whether a protocol must do without an owner and its samples."""
     is_substituted = announcer(run, request) != request.requester
     return is_substituted or bool(departed_owners(run, request))
 
 
-def uncovered_peers(run: "TrainedRun", request: ForgetRequest) -> tuple[int, ...]:
+def uncovered_peers(run: "TrainedRun", request: ResolvedRequest) -> tuple[int, ...]:
     """Return the departed peers that no longer count as part of the network.
 
     A request for a departed owner's samples concerns the remaining peers alone, and so

@@ -19,12 +19,8 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_array, csr_array, issparse
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import (
-    as_label,
-    format_peer,
-    resolve_peer,
-    to_single_line,
-)
+from dfl_unlearn._core.peer_names import as_label, format_peer, to_single_line
+from dfl_unlearn._core.roster import Peer, Position, Roster
 from dfl_unlearn.errors import ResourceError, TopologyError, UnknownPeerError
 from dfl_unlearn.topology import mixing as _mixing
 from dfl_unlearn.topology.adjacency import adjacency_matrix, hop_distances
@@ -288,21 +284,26 @@ class Topology:
         """The peers that have not left, ascending."""
         return np.delete(np.arange(self.n, dtype=np.int64), list(self.left))
 
-    def peer_index(self, peer: int | str) -> int:
-        """Return a peer's index, by index or name.
+    @cached_property
+    def roster(self) -> Roster:
+        """The peers' names, which are the ``labels``."""
+        return Roster(self.labels)
+
+    def peer_index(self, peer: Peer) -> Position:
+        """Return a peer's position; an integer is a name if the names are integers.
 
         Unless a peer has that name, ``hub`` and ``leaf`` are the first remaining peer
         of the largest and of the smallest degree. Arcs count in both directions.
         """
         is_role = isinstance(peer, str) and peer in ("hub", "leaf")
         if not is_role or peer in self.labels:
-            return resolve_peer(peer, self.labels)
+            return self.roster.index(peer)
         degrees = np.bincount(self.edges.ravel(), minlength=self.n)[self.members]
         position = degrees.argmax() if peer == "hub" else degrees.argmin()
-        return int(self.members[position])
+        return self.roster.at(self.members[position])
 
-    def member(self, peer: int | str, departed: tuple[int, ...] = ()) -> int:
-        """Return a peer's index, by index or name; it must not have left.
+    def member(self, peer: Peer, departed: tuple[int, ...] = ()) -> Position:
+        """Return ``peer_index`` of a peer, which must not have left.
 
         Raises:
             UnknownPeerError: If it has left, or is among the ``departed`` of a fault.
@@ -391,7 +392,7 @@ class Topology:
         """Return the hop distance from one peer to every peer.
 
         Args:
-            source: A peer.
+            source: The position of a peer.
 
         Returns:
             Distances, shape ``(N,)``; 0 for the source itself, and -1 if either peer

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import observable_dp_rounds
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
@@ -26,7 +27,7 @@ from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
 from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -183,7 +184,7 @@ class PairwiseLoss:
     """
 
     run: TrainedRun
-    request: ForgetRequest
+    request: ResolvedRequest
     delta: float
     proven: ProvenBound
     further: int = 0
@@ -259,7 +260,7 @@ class PairwiseLoss:
             return why if why == NO_NOISE else f"no ε is proven: {why}"
         text, far = f"ε ≤ {round_up(self.local_epsilon, 3):g}", int(self.hops.argmax())
         if self.hops[far] > 1 and self.proven.name != "all rounds":
-            (row,) = self.rows(far, work=_SUMMARY_WORK)
+            (row,) = self.rows(Position(far), work=_SUMMARY_WORK)
             text += (
                 f" next door, ε ≤ {round_up(row.epsilon, 3):g} at "
                 f"{format_peer(self.run.topology.labels, far)}, {row.hops} hops away"
@@ -276,7 +277,7 @@ class PairwiseLoss:
             entries = [observers]
         else:
             entries = list(observers)
-        groups = []
+        groups: list[Group] = []
         for entry in entries:
             if isinstance(entry, str) or not isinstance(entry, Iterable):
                 group = {network.member(entry)}

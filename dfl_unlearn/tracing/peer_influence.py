@@ -69,7 +69,7 @@ def influence(
 
     Args:
         run: The trained run.
-        peer: The peer's index, or its name in the graph.
+        peer: The peer, as in ``ForgetRequest.whole_peer``.
         mode: ``exact`` differentiates training, ``leave_out`` trains without the peer's
             data, ``norm_bound`` and ``mixing_power`` are estimates. None measures, as
             the plots do, unless that would take over a CPU minute or the run has no

@@ -22,7 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.scored_backdoor import with_scored_backdoor
 from dfl_unlearn.data.stratified_samples import (
@@ -137,7 +137,7 @@ class RecoveryProbe:
     The three sets hold about as many samples as one peer trains on in a round.
     """
 
-    def __init__(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def __init__(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Choose the peers for a resolved request."""
         departed = uncovered_peers(run, request)
         members = np.setdiff1d(run.network_after(request).members, departed)
@@ -262,7 +262,7 @@ class RecoveryRecorder:
         final: Their models in the outcome, once ``finish`` or ``curve`` was called.
     """
 
-    def __init__(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def __init__(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Prepare for a resolved request."""
         self._run, self.probe = run, RecoveryProbe(run, request)
         self._points: dict[int, tuple[float, ...]] = {}

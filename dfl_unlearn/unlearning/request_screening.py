@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import (
     RequestRateError,
     ResidualExceedsCapError,
@@ -54,7 +54,7 @@ class Screening:
                 max_utility_drop=self.max_utility_drop, at_least=0, at_most=1
             )
 
-    def describe_excess(self, run: TrainedRun, request: ForgetRequest) -> str:
+    def describe_excess(self, run: TrainedRun, request: ResolvedRequest) -> str:
         """Describe the owner most above ``max_share``; "" if there is none."""
         if self.max_share is None:
             return ""
@@ -79,7 +79,7 @@ class Screening:
         return words
 
     def check(
-        self, run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol
+        self, run: TrainedRun, request: ResolvedRequest, protocol: UnlearningProtocol
     ) -> None:
         """Reject a resolved request that exceeds a limit, before anything is computed.
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.events.communication_cost import count_traffic
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_in_rounds
@@ -19,7 +19,7 @@ from dfl_unlearn.unlearning.requests.requester_departure import without_departin
 
 
 def excess_over_retraining_notes(
-    cost: Cost, run: TrainedRun, request: ForgetRequest, retain: PeerData
+    cost: Cost, run: TrainedRun, request: ResolvedRequest, retain: PeerData
 ) -> tuple[str, ...]:
     """Return a note if repeating the run's training on ``retain`` would cost less."""
     config, history = run.config, run.history and run.history.final
@@ -52,7 +52,7 @@ def excess_over_retraining_notes(
     )
 
 
-def _cost_under_faults(run: TrainedRun, request: ForgetRequest) -> Cost:
+def _cost_under_faults(run: TrainedRun, request: ResolvedRequest) -> Cost:
     """Return the cost of ``retrain`` from its log, or zeros if it would be refused.
 
     Offline peers compute nothing, but unlike training it waits for them to start.

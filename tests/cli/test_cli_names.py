@@ -32,31 +32,29 @@ def runs(tmp_path_factory):
 
 
 def asked(runs, capsys, run, peer):
-    """Number of the peer that was forgotten, and what was said of it."""
+    """Number of the peer that was forgotten."""
     words = ("unlearn", run, "--runs", runs, "--peer", peer, "--all", "--json")
     assert call(*words, "--protocol", "retrain", "--no-reference") == 0
     told = json.loads(capsys.readouterr().out)
     place = sorted((runs / run / "outcomes").glob(f"{told['request']}.*"))[0]
     request = json.loads((place / "request.json").read_text())
-    return request["peers"], " ".join(told["notes"])
+    return request["peers"]
 
 
 @pytest.mark.parametrize(
-    ("run", "peer", "number", "said"),
+    ("run", "peer", "number"),
     [
-        ("friends", "bob", 1, False),
-        ("friends", "2", 2, False),
-        ("ids", "1", 1, True),  # and not the one named 1
-        ("ids", "4", 3, False),  # there is no peer number 4
-        ("padded", "01", 1, False),
-        ("padded", "11", 3, False),
-        ("padded", "2", 2, False),
+        ("friends", "bob", 1),
+        ("friends", "2", 2),
+        ("ids", "1", 0),
+        ("ids", "4", 3),
+        ("padded", "01", 1),
+        ("padded", "11", 3),
+        ("padded", "2", 2),
     ],
 )
-def test_a_peer_is_its_number_or_its_name(runs, capsys, run, peer, number, said):
-    found, notes = asked(runs, capsys, run, peer)
-    assert found == [number]
-    assert ("is meant, not the one named" in notes) == said
+def test_a_peer_is_its_number_or_its_name(runs, capsys, run, peer, number):
+    assert asked(runs, capsys, run, peer) == [number]
 
 
 def test_an_unknown_name_is_answered_with_a_near_one(runs, capsys):

@@ -97,7 +97,6 @@ def test_only_a_list_of_rows_can_be_coalesced():
 def test_nothing_has_no_owner_and_cannot_be_sent_as_a_request(data):
     nothing = ForgetRequest.nothing()
     assert nothing.is_nothing
-    assert nothing.is_resolved
     assert (nothing.group_size, nothing.size(data)) == (0, 0)
     assert not nothing.mask(data).any()
     with pytest.raises(InvalidForgetSetError, match="got nothing"):

@@ -1,12 +1,14 @@
 """Forget requests: what they name, and every way to get them wrong."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 
 from dfl_unlearn import compare, simulate
 from dfl_unlearn.data import resolve_request
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -33,9 +35,9 @@ def test_samples_are_local_rows(data):
 
 def test_a_class_is_looked_up_at_every_peer_that_holds_it(data):
     request = ForgetRequest.class_(2)
-    assert not request.is_resolved
+    assert not isinstance(request, ResolvedRequest)
     resolved = request.resolve(data)
-    assert resolved.is_resolved
+    assert isinstance(resolved, ResolvedRequest)
     assert resolved.peers == (0, 2)
     assert resolved.items == ((1, 3), (0,))
     assert resolved.requester == 0
@@ -45,7 +47,7 @@ def test_a_class_is_looked_up_at_every_peer_that_holds_it(data):
 
 def test_a_whole_peer_counts_its_rows_in_the_data(data):
     request = ForgetRequest.whole_peer(1)
-    assert request.resolve(data) == request
+    assert request.resolve(data).stated() == request
     assert request.size(data) == 2
     np.testing.assert_array_equal(np.flatnonzero(request.mask(data)), [4, 5])
     with pytest.raises(InvalidArgumentError, match="call size"):
@@ -56,7 +58,7 @@ def test_a_fraction_is_drawn_by_its_seed_and_rounded():
     peers = [(torch.zeros(50, 1), torch.zeros(50).long())] * 3
     data = PeerData.from_tensors(peers, peers[0])
     request = ForgetRequest.samples(peer=1, fraction=0.2)
-    assert not request.is_resolved
+    assert not isinstance(request, ResolvedRequest)
     rows = request.resolve(data).items[0]
     assert len(rows) == 10
     assert rows == tuple(sorted(set(rows)))
@@ -213,31 +215,25 @@ def test_a_class_of_all_peers_has_no_requester_before_it_is_resolved(data):
 LABELS = ("alice", "bob", "carol")
 
 
-def test_owners_may_be_named_until_they_meet_a_network(data):
-    request = ForgetRequest.whole_peer("bob")
-    assert request.names == ("bob",)
-    assert not request.is_resolved
-    assert request.numbered(LABELS) == ForgetRequest.whole_peer(1)
-    some = ForgetRequest.samples("carol", [2, 0]).numbered(LABELS)
-    assert some == ForgetRequest.samples(2, [0, 2])
+def test_owners_are_found_by_the_names_in_the_data(data):
+    named = replace(data, peer_names=LABELS)
+    assert ForgetRequest.whole_peer("bob").resolve(named).peers == (1,)
     mixed = ForgetRequest.class_(2, ["carol", 0])
-    assert mixed.numbered(LABELS).resolve(data).items == ((1, 3), (0,))
-
-
-def test_data_alone_do_not_know_names(data):
+    assert mixed.resolve(named).items == ((1, 3), (0,))
     for use in (ForgetRequest.resolve, ForgetRequest.mask, ForgetRequest.size):
-        with pytest.raises(InvalidArgumentError, match="got 'bob'; call"):
+        with pytest.raises(UnknownPeerError, match="got 'bob'"):
             use(ForgetRequest.whole_peer("bob"), data)
-    with pytest.raises(InvalidArgumentError, match="numbered"):
-        _ = ForgetRequest.whole_peer("bob").requester
 
 
-def test_a_peer_given_by_number_and_name_is_refused():
+def test_a_resolved_request_holds_no_name():
+    with pytest.raises(InvalidArgumentError, match="only positions"):
+        ResolvedRequest.whole_peer("bob")
+
+
+def test_a_peer_given_by_number_and_name_is_refused(data):
     request = ForgetRequest.class_(2, ["bob", 1])
-    with pytest.raises(
-        InvalidForgetSetError, match="1 and 'bob', which are both peer 1"
-    ):
-        request.numbered(LABELS)
+    with pytest.raises(InvalidForgetSetError, match="1 and 'bob', which are both"):
+        request.resolve(replace(data, peer_names=LABELS))
 
 
 def test_a_request_prints_as_the_call_that_makes_it():
@@ -257,17 +253,17 @@ def test_a_request_prints_as_the_call_that_makes_it():
 def test_compare_validates_its_request_once(monkeypatch):
     data = PeerData.load("gaussian-classes", peers=4)
     run = simulate("ring", data, "logistic", rounds=2)
-    calls, resolve = [], resolve_request._resolve_uncached
+    calls, resolve = [], resolve_request._check_forget_set
 
     def counted(request, data):
         calls.append(request)
         return resolve(request, data)
 
-    monkeypatch.setattr(resolve_request, "_resolve_uncached", counted)
+    monkeypatch.setattr(resolve_request, "_check_forget_set", counted)
     request = ForgetRequest.samples(1, fraction=0.1)
     result = compare(run, request, ["newton-fisher", "retrain"])
     assert len(result.outcomes) == 2
-    assert calls == [request]
+    assert calls == [run.resolved(request)]
 
 
 def test_a_request_for_many_rows_prints_the_first_ones():

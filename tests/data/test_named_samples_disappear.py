@@ -208,7 +208,6 @@ def test_exactly_the_named_samples_disappear(constructor, partition, seed, tmp_p
 
     earlier = ForgetRequest.samples(int(data.retained.argmax()), [1, 2])
     for request, named in requests(case, data, rng):
-        request = request.numbered(data.peer_names or ())
         expected = set(named["serial"]) & trained
         if not expected:
             with pytest.raises(InvalidForgetSetError):

@@ -11,7 +11,12 @@ from dfl_unlearn.data.backdoor_trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
+from dfl_unlearn.errors import (
+    DataError,
+    InvalidArgumentError,
+    InvalidForgetSetError,
+    UnknownPeerError,
+)
 
 
 @pytest.fixture(scope="module")
@@ -186,8 +191,9 @@ def test_a_study_forgets_the_poisoned_samples_in_the_order_of_each_graph(digits)
     assert "12 samples of peer oslo" in str(study)
 
 
-def test_a_name_in_place_of_the_poisoned_peer_gets_a_remedy(digits):
-    with pytest.raises(TypeError, match=r"pass data\.peer_names\.index"):
-        mislabelled(named_peers(digits), peer="oslo", fraction=0.3)
-    with pytest.raises(TypeError, match="position among the graph's nodes"):
+def test_the_poisoned_peer_is_given_by_its_name(digits):
+    named = named_peers(digits)
+    _, request = mislabelled(named, peer="oslo", fraction=0.3)
+    assert request.peers == (named.peer_names.index("oslo"),)
+    with pytest.raises(UnknownPeerError, match="have no names"):
         mislabelled(digits, peer="oslo", fraction=0.3)

@@ -1,7 +1,5 @@
 """What is derived from named peers before a graph puts them in another order."""
 
-from dataclasses import replace
-
 import networkx as nx
 import numpy as np
 import pytest
@@ -42,11 +40,10 @@ def run(planted):
 
 DERIVED = {
     "planted": lambda data, first, second: second.resolve(data),
-    "replaced": lambda data, first, second: replace(first, peers=(1,), items=((3,),)),
     "coalesced": lambda data, first, second: coalesce([first, second], data),
     "poisoned": lambda data, *_: ForgetRequest.poisoned().resolve(data),
     "class": lambda data, *_: ForgetRequest.class_(3).resolve(data),
-    "records": lambda data, *_: ForgetRequest.records([1, 2, 110]).looked_up(data),
+    "records": lambda data, *_: ForgetRequest.records([1, 2, 110]).resolve(data),
 }
 
 
@@ -63,12 +60,9 @@ def test_a_request_from_the_data_forgets_the_same_samples(planted, run, name):
     assert sorted(left.origin[~left.keep]) == sorted(meant)
 
 
-def test_an_index_that_the_user_gave_counts_the_nodes_of_the_graph(planted, run):
-    request = ForgetRequest.samples("oslo", [4]).numbered(list(GRAPH))
-    for one in request.resolve(planted[0]), coalesce([request], planted[0]):
-        assert run.resolved(one).peers == (1,)
-    renamed = replace(planted[1], peers=("oslo",), items=((4,),))
-    assert run.resolved(renamed).peers == (1,)
+def test_a_position_that_the_user_gave_counts_the_nodes_of_the_graph(run):
+    by_name, by_position = (ForgetRequest.samples(x, [4]) for x in ("oslo", 1))
+    assert run.resolved(by_name) == run.resolved(by_position)
 
 
 def test_the_influence_of_a_request_is_that_of_its_owner(planted, run):
@@ -77,7 +71,7 @@ def test_the_influence_of_a_request_is_that_of_its_owner(planted, run):
 
 
 @pytest.mark.parametrize(
-    ("graphs", "owner"), [([GRAPH, "ring"], "oslo"), (["ring"], 2)]
+    ("graphs", "owner"), [([GRAPH, "ring"], "oslo"), (["ring"], "oslo")]
 )
 def test_a_sweep_names_an_owner_that_a_graph_moves(planted, graphs, owner):
     data, _, request = planted

@@ -1,9 +1,11 @@
 """Requests for several whole peers, each peer in turn and the poisoned samples."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
-from dfl_unlearn import ForgetRequest, PeerData, Trigger, backdoored
+from dfl_unlearn import ForgetRequest, PeerData, Trigger, backdoored, load_topology
 from dfl_unlearn.errors import InvalidForgetSetError
 from dfl_unlearn.experiment import read_experiment, resolved_requests, to_config
 
@@ -16,7 +18,8 @@ def data():
 
 
 def test_several_whole_peers_are_all_their_samples(data):
-    request = ForgetRequest.whole_peers(["d", 1]).numbered("abcd")
+    data = replace(data, peer_names=tuple("abcd"))
+    request = ForgetRequest.whole_peers(["d", 1])
     assert (request.mask(data) == np.isin(data.owner, [1, 3])).all()
     assert ForgetRequest.whole_peers([2]) == ForgetRequest.whole_peer(2)
     with pytest.raises(InvalidForgetSetError, match="forgotten already"):
@@ -50,7 +53,7 @@ def test_a_file_holds_all_three(data):
     experiment = read_experiment({"forget": forms, "unlearning": [{"use": "retrain"}]})
     assert read_experiment(to_config(experiment)) == experiment
     poisoned, planted = backdoored(data, **PLANT, fraction=0.2, peer=2)
-    requests = resolved_requests(experiment, poisoned)
+    requests = resolved_requests(experiment, poisoned, load_topology("ring", n=4))
     assert [r.peers for r in requests] == [(2,), (0,), (1,), (2,), (3,), (0, 3)]
     assert requests[0].items == planted.items
     assert len({r.request_id for r in requests}) == 6

@@ -69,21 +69,20 @@ def test_retraining_is_a_new_run_on_the_graph_that_networkx_leaves(kind, seed):
 
 
 @pytest.mark.parametrize("by", [None, "index", "name"])
-def test_only_numbers_without_by_give_a_warning(run, by, caplog):
+def test_an_integer_is_a_name_if_the_names_are_integers(run, by):
     request, order = ForgetRequest.graph(nodes=[13], by=by), list(people())
-    node = order.index(13) if by == "name" else 13
+    node = 13 if by == "index" else order.index(13)
     (outcome,) = dfl.compare(run, request, "retrain", reference=False).outcomes
     assert f"'{order[node]}' (by name)" in str(outcome)
     single = forget(train(run.model.graph, "sgc"), request, "gif")
     assert single.delta.dead.tolist() == [node]
-    assert caplog.text.count("by='name'") == (0 if by else 2)
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
         ({"nodes": ["nobody"]}, "unknown 'nobody'"),
-        ({"nodes": [1033]}, "by='name'"),
+        ({"nodes": [1033]}, "unknown '1033'"),
         ({"nodes": np.arange(50) < 3}, "mask"),
         ({"nodes": [2, 44], "by": "name", "peer": 0}, "leave out the peer"),
         ({"nodes": [2], "by": "name", "reason": "2"}, "must not contain"),

@@ -51,7 +51,7 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
     for name, farthest in nx.eccentricity(graph).items():
         assert influence(run, name).reach().everybody == farthest
-    assert "of peer 1 (bob) reached all" in str(influence(run, 1).reach())
+    assert "of peer bob reached all" in str(influence(run, 1).reach())
     assert "estimated" in str(influence(run, 1, mode="mixing_power").reach())
     for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
         with pytest.raises(UnknownPeerError, match=message):

@@ -1,7 +1,5 @@
 """Requests and protocols as people give them, and runs and outcomes in a few lines."""
 
-import logging
-
 import networkx as nx
 import numpy as np
 import pytest
@@ -43,7 +41,7 @@ def outcome(run):
 
 
 def test_a_name_stands_for_the_peers_number(run, outcome):
-    assert outcome.request == ForgetRequest.whole_peer(1, request_id="r0")
+    assert outcome.request.stated() == ForgetRequest.whole_peer("bob", request_id="r0")
     by_number = unlearn(run, BOB, "newton-fisher")
     assert by_number.state.params.equal(outcome.state.params)
 
@@ -109,19 +107,6 @@ def test_what_is_no_protocol_is_refused_with_the_remedy(run, monkeypatch):
         unlearn(run, BOB, Needy)
 
 
-def test_a_number_that_is_another_peers_name_is_taken_as_a_number_and_said(caplog):
-    run = trained(("1", "2", "3"))
-    with caplog.at_level(logging.WARNING, "dfl_unlearn"):
-        outcome = unlearn(run, ForgetRequest.whole_peer(1), "retrain")
-    assert outcome.request.peers == (1,)
-    assert "not the one named 1, which is peer 0" in outcome.notes[0]
-    assert outcome.notes[0] in caplog.text
-    caplog.clear()
-    named = unlearn(run, ForgetRequest.whole_peer("1"), "retrain")
-    assert named.request.peers == (0,)
-    assert "is meant" not in caplog.text + "".join(named.notes)
-
-
 def test_a_run_prints_in_a_few_lines(run):
     lines = str(run).splitlines()
     assert [line.split()[0] for line in lines] == [
@@ -145,7 +130,7 @@ def test_a_run_says_that_it_started_from_given_weights(run, monkeypatch):
 
 def test_an_outcome_prints_in_a_few_lines(outcome):
     text = str(outcome)
-    assert "all data of peer 1 (bob)" in text
+    assert "all data of peer bob" in text
     assert "certified: ε = 1, δ = 1e-05 (covers the final models)" in text
     assert f"{outcome.cost.messages:,} messages" in text
     assert len(text.splitlines()) <= 7

@@ -74,7 +74,7 @@ def test_exact_results_and_several_whole_peers_get_no_advice(run):
 def test_the_advice_names_the_owner(run):
     topology = replace(run.topology, labels=("oslo", "bern", "rome", "kyiv"))
     excess = Screening().describe_excess(replace(run, topology=topology), LARGE)
-    assert excess.startswith("15% of peer 1 (bern)'s samples")
+    assert excess.startswith("15% of peer bern's samples")
 
 
 def test_a_passed_limit_refuses_before_anything_is_computed(run, monkeypatch):

@@ -93,8 +93,8 @@ def flower(
     with redirect_stdout(sys.stderr), skip_memory_checks(allow_large):
         schedule, source = load_app(app, config, {}).schedule(topology, peers), None
         if forget_peer is not None:
-            number = re.fullmatch(r"-?[0-9]{1,9}", forget_peer)
-            source = schedule.at(0).member(int(forget_peer) if number else forget_peer)
+            first = schedule.at(0)
+            source = first.member(first.roster.parse(forget_peer))
         network = run_app(
             app,
             schedule,

@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -50,7 +51,9 @@ class ClosedFormBackend(Inline):
         super().start(setup, state, self.recorder)
         loss, norms = np.full(data.n, np.nan), np.zeros(data.n)
         for peer in np.flatnonzero(data.retained).tolist():
-            loss[peer] = float(model.sample_losses(theta, data.local(peer)).mean())
+            loss[peer] = float(
+                model.sample_losses(theta, data.local(Position(peer))).mean()
+            )
         self.recorder.after(t, loss, norms, state.params.clone)
         transport = log_closed_form_round(setup)
         self.seconds = time.perf_counter() - began

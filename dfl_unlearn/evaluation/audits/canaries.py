@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
@@ -24,7 +24,7 @@ CANARIES: tuple[Canaries, ...] = get_args(Canaries)
 
 
 def retrain_with_canaries(
-    run: TrainedRun, request: ForgetRequest, canaries: Canaries
+    run: TrainedRun, request: ResolvedRequest, canaries: Canaries
 ) -> TrainedRun:
     """Return the run retrained with canaries in place of the forget set.
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
@@ -39,7 +40,7 @@ def farthest_epsilon(view: EvaluationView) -> Tensor:
     """Largest ``pairwise-epsilon`` among the peers farthest from the forget set."""
     loss = _loss_of(view)
     farthest = np.flatnonzero((loss.hops == loss.hops.max()) & (loss.hops > 0))
-    found = (row.epsilon for row in loss.rows(farthest.tolist()))
+    found = (row.epsilon for row in loss.rows(map(Position, farthest)))
     largest = max(found, default=loss.local_epsilon)
     return torch.tensor(round_up(largest, _DIGITS), dtype=torch.float64)
 

@@ -8,7 +8,7 @@ import warnings
 from dataclasses import replace
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import ListedCheckpoints, RecordPlan
 from dfl_unlearn.evaluation.twin.replacements import Replacements
@@ -68,7 +68,7 @@ def repeat_protocol(outcome: Outcome, run: TrainedRun) -> Outcome:
 
 
 def ledger_for_repetition(
-    run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, key: str
+    run: TrainedRun, request: ResolvedRequest, protocol: UnlearningProtocol, key: str
 ) -> PrivacyLedger:
     """Return a copy of the run's ledger that draws the noise of an attempt's key."""
     ledger = run.ledger.fork()

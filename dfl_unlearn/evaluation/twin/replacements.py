@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
@@ -26,7 +26,7 @@ class Replacements:
     keeps_labels: bool
 
     @classmethod
-    def draw(cls, run: TrainedRun, request: ForgetRequest) -> "Replacements":
+    def draw(cls, run: TrainedRun, request: ResolvedRequest) -> "Replacements":
         """Draw them independently and uniformly from the network's retain set.
 
         A class keeps its labels, so that the request selects the same positions.

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.graph_requests import with_node_indices
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import Index, Texts, find
@@ -380,7 +380,7 @@ class GraphModel(ModelOnGraph):
         """Return the data with the names of all nodes, since not all are samples."""
         return replace(data, node_names=self.graph.names)
 
-    def with_removed(self, requests: Sequence[ForgetRequest]) -> "GraphModel":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "GraphModel":
         """Return the GNN without what requests name, which may be gone already."""
         graph = self.graph
         for request in requests:
@@ -388,7 +388,7 @@ class GraphModel(ModelOnGraph):
         return self._on_remaining(graph, tuple(requests))
 
     def _on_remaining(
-        self, graph: GraphData, removed: tuple[ForgetRequest, ...]
+        self, graph: GraphData, removed: tuple[ResolvedRequest, ...]
     ) -> "GraphModel":
         """Move to a graph, clearing the labels of its deleted nodes."""
         model = self.on(replace(graph, y=np.where(graph.alive, graph.y, 0)))

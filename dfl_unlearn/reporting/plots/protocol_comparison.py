@@ -176,9 +176,7 @@ def comparison(
 
 def _title(view: ResultsView, table: ComparisonTable) -> str:
     labels, data = view.topology.labels, view.run.data
-    return (
-        f"Forgetting {describe_with_size(table.request, labels, data, indices=False)}"
-    )
+    return f"Forgetting {describe_with_size(table.request, labels, data)}"
 
 
 def _select_metrics(

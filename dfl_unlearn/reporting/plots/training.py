@@ -230,7 +230,7 @@ def _distance_rows(shown: ConsensusCurve, names: Sequence[str]) -> Rows:
 
 def _mark_events(axes: Axes, view: ResultsView) -> None:
     """Draw a dotted line at every join and applied request; label up to six."""
-    rounds = grouped(view.run.event_marks(indices=False))
+    rounds = grouped(view.run.event_marks())
     for done, labels in rounds.items():
         axes.axvline(done, color=GREY, linestyle=":", linewidth=0.8)
         if len(rounds) <= 6:

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from dfl_unlearn._core.settings_serialization import settings_to_dicts, stored_fields
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, trainers
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
@@ -124,20 +124,19 @@ def _lists_to_tuples(value: Any) -> Any:
 _OF_GRAPHS = frozenset({"edges", "feature_dims"})  # omitted from requests on samples
 
 
-def request_to_dict(request: ForgetRequest) -> dict[str, Any]:
+def request_to_dict(request: ResolvedRequest) -> dict[str, Any]:
     """Serialize a request to JSON values; the inverse of ``request_from_dict``."""
     values = stored_fields(request)
     values.pop("by_index", None)  # every stored request is by index
     values.pop("any_owner", None)
-    values.pop("peer_order", None)
     if request.about_graph:
         return values
     return {name: values[name] for name in values if name not in _OF_GRAPHS}
 
 
-def request_from_dict(values: Mapping[str, Any]) -> ForgetRequest:
+def request_from_dict(values: Mapping[str, Any]) -> ResolvedRequest:
     """Deserialize the result of ``request_to_dict``, ignoring the key ``format``."""
-    return ForgetRequest(
+    return ResolvedRequest(
         **{
             **{name: value for name, value in values.items() if name != "format"},
             "items": tuple(tuple(rows) for rows in values["items"]),

@@ -184,7 +184,7 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
         data = replace(data, recipe={**recipe, "dataset_options": options})
     for planting in plantings(planted):
         settings = parse_dataclass_strict(BackdoorSettings, planting, "manifest.json")
-        data = settings.into(data)
+        data = settings.replanted(data)
     return replace(data, labels_counted=bool(data.num_classes)) if inferred else data
 
 

@@ -20,7 +20,7 @@ from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.fitted_transform import inputs_digest
 from dfl_unlearn.data.float_labels import all_batches
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
@@ -116,7 +116,7 @@ def same_features_up_to_rounding(
     return _verified_by_retraining(folder, manifest, data, model)
 
 
-def data_before_requests(data: PeerData, requests: list[ForgetRequest]) -> PeerData:
+def data_before_requests(data: PeerData, requests: list[ResolvedRequest]) -> PeerData:
     """Return the data with the requests' forgotten samples restored."""
     bare = replace(data, dropped=None, vacated=None)
     dropped = ~data.keep

@@ -29,13 +29,13 @@ from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import PRIVATE_BEFORE
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 def adaptive_request_assumptions(
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     *,
     epsilon: float,
     delta: float,
@@ -108,7 +108,7 @@ def total_privacy_loss(
 
 
 def is_adaptive_not_covered_by_dp(
-    request: ForgetRequest, assumptions: Sequence[Assumption]
+    request: ResolvedRequest, assumptions: Sequence[Assumption]
 ) -> bool:
     """Return whether the request is adaptive and private training does not cover it."""
     return request.adaptive and all(a.name != PRIVATE_BEFORE for a in assumptions)

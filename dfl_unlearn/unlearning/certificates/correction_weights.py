@@ -19,7 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn._core.roster import Position
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import MissingRecordError, UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import (
@@ -57,7 +58,7 @@ def check_influence_weights(how: InfluenceWeights, run: TrainedRun, owner: int) 
                 "record: must hold gradient_norms for influence_weights='empirical', "
                 "got no record; use 'uniform' or 'resolvent'"
             )
-        trace = track_influence(run, owner, "norm_bound")
+        trace = track_influence(run, Position(owner), "norm_bound")
         if trace.vacuous.any():
             raise UnsupportedRequestError(
                 "influence_weights: must not be 'empirical' for a run whose norm bound "
@@ -72,7 +73,7 @@ def check_influence_weights(how: InfluenceWeights, run: TrainedRun, owner: int) 
 def correction_weights(
     how: InfluenceWeights,
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     objective: Objective,
     theta: Tensor,
     rng: RngTree,
@@ -108,7 +109,7 @@ def correction_weights(
     if how == "empirical":
         norms = np.sum(
             [
-                track_influence(run, owner, "norm_bound").norms[-1]
+                track_influence(run, Position(owner), "norm_bound").norms[-1]
                 for owner in request.peers
             ],
             axis=0,
@@ -123,7 +124,7 @@ def correction_weights(
 
 
 def mean_fisher_diagonal(
-    objective: Objective, theta: Tensor, rng: RngTree, request: ForgetRequest
+    objective: Objective, theta: Tensor, rng: RngTree, request: ResolvedRequest
 ) -> float:
     """Return the mean diagonal of the Fisher information at ``theta``, including l2.
 

@@ -5,7 +5,7 @@ from functools import partial
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD, NEW_BATCHES
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
@@ -25,7 +25,7 @@ certify_without_noise = partial(
 
 def certify_exact(
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     *,
     method: str,
     assumptions: tuple[Assumption, ...],
@@ -54,13 +54,13 @@ def retain_set_only(note: str) -> Assumption:
     )
 
 
-def keeps_divisors(run: TrainedRun, request: ForgetRequest) -> bool:
+def keeps_divisors(run: TrainedRun, request: ResolvedRequest) -> bool:
     """Return whether forgotten samples still count, as with a fixed divisor."""
     data = run.data.without(request)
     return bool((data.counted & ~data.keep).any())
 
 
-def keeps_positions(run: TrainedRun, request: ForgetRequest) -> bool:
+def keeps_positions(run: TrainedRun, request: ResolvedRequest) -> bool:
     """Return whether training depends on how many samples are stored, and where.
 
     The stored samples, forgotten ones included, determine mini-batches, steps per epoch
@@ -79,7 +79,7 @@ def keeps_positions(run: TrainedRun, request: ForgetRequest) -> bool:
 
 
 def repeated_training(
-    run: TrainedRun, request: ForgetRequest, *, coupled: bool = True
+    run: TrainedRun, request: ResolvedRequest, *, coupled: bool = True
 ) -> str:
     """Return the reference of the run's training, repeated without the forget set."""
     if not keeps_positions(run, request):

@@ -31,7 +31,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -53,7 +53,7 @@ class GradientRemoval:
 
     @classmethod
     def of(
-        cls, data: PeerData, request: ForgetRequest, weighting: str
+        cls, data: PeerData, request: ResolvedRequest, weighting: str
     ) -> "GradientRemoval":
         """Compute the change caused by a request."""
         owners = np.isin(data.owner, request.peers)
@@ -129,7 +129,7 @@ class GradientRemoval:
         return vector
 
     def worst_case_norm(
-        self, data: PeerData, request: ForgetRequest, gradient_bound: float
+        self, data: PeerData, request: ResolvedRequest, gradient_bound: float
     ) -> float:
         """Return a public worst-case bound on ``|r|``, excluding the l2 term.
 

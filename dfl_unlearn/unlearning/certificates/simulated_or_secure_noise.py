@@ -5,7 +5,7 @@ import math
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import InsecureNoiseError
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
@@ -45,7 +45,7 @@ def requests_with_seeded_noise(ledger: PrivacyLedger) -> tuple[str, ...]:
     return tuple(found)
 
 
-def reject_secure_after_seeded(run: TrainedRun, request: ForgetRequest) -> None:
+def reject_secure_after_seeded(run: TrainedRun, request: ResolvedRequest) -> None:
     """Reject secure noise after noise that can be recomputed from the seed."""
     earlier = requests_with_seeded_noise(run.ledger)
     if earlier:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
@@ -22,7 +22,7 @@ class RepeatableRequest:
     Later requests have None.
     """
 
-    request: ForgetRequest
+    request: ResolvedRequest
     protocol: Any
     chosen: Mapping[str, Any]
     statistics: Mapping[str, Any] | None

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from dfl_unlearn._core import peer_names
 from dfl_unlearn.accounting.certificate import with_reference
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.simulation.absent_owners import without_models_of
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_
 from dfl_unlearn.unlearning.support import support_of
 
 
-def without_departing_peer(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
+def without_departing_peer(run: TrainedRun, request: ResolvedRequest) -> TrainedRun:
     """Return the run on the post-request topology, with its data unchanged."""
     if not request.leaves:
         return run
@@ -42,7 +42,7 @@ def runs_without_requester(outcome: Outcome) -> bool:
 
 
 def check_reference_peers(
-    run: TrainedRun, request: ForgetRequest, reference: TrainedRun
+    run: TrainedRun, request: ResolvedRequest, reference: TrainedRun
 ) -> None:
     """Reject a reference trained with other peers than those that remain."""
     left = run.network_after(request).left

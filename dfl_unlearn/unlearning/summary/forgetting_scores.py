@@ -15,7 +15,7 @@ from dfl_unlearn._core.array_types import Floats
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.data.scored_backdoor import (
@@ -54,7 +54,7 @@ _LEAST_PEERS = 4
 _SAMPLES_BEFORE_PEERS = 256  # further peers are scored only if each gets this many
 
 
-def forgets_poison(data: PeerData, request: ForgetRequest) -> bool:
+def forgets_poison(data: PeerData, request: ResolvedRequest) -> bool:
     """Return whether a resolved request may remove samples that carry a trigger."""
     if data.backdoor is None:
         return False

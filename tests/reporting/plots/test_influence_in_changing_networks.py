@@ -28,7 +28,7 @@ from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 pytestmark = pytest.mark.long
 
 NAMES = ["Rome", "Oslo", "Bern", "Wien", "Kyiv"]
-JOIN = "Peer 5 (Cork) joined after round 4."
+JOIN = "Peer Cork joined after round 4."
 
 
 @cache

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.long
 
 NAMES = ["Rome", "Oslo", "Bern", "Wien", "Kyiv", "Cork", "Riga"]
 CLASS = dfl.ForgetRequest.class_(3)
-OWNERS = "class 3 of peers 2 (Bern), 3 (Wien), 4 (Kyiv), 6 (Riga)"
+OWNERS = "class 3 of peers Bern, Wien, Kyiv, Riga"
 HOPS_FROM_OWNERS = [1, 1, 0, 0, 0, 1, 0]
 LEAVES = dfl.ForgetRequest.whole_peer("Oslo", departure="leave")
 
@@ -65,7 +65,7 @@ def test_the_estimate_for_several_owners_is_the_mean_of_theirs():
 
 def test_the_trace_of_some_samples_does_not_pass_for_their_peers(tmp_path):
     trace = track_influence(trained(), dfl.ForgetRequest.samples("Oslo", [4, 9]))
-    assert trace.reach().who == "2 samples of peer 1 (Oslo)"
+    assert trace.reach().who == "2 samples of peer Oslo"
     with pytest.raises(InvalidArgumentError, match="got that of 2 samples"):
         save_influence(trained().save(tmp_path), trace)
     with pytest.raises(InvalidArgumentError, match="influence-course"):

@@ -401,6 +401,6 @@ def test_further_training_does_not_score_a_departed_peer(stored, tmp_path):
     # Version 0.6.0 stored the departed peer's own score.
     run.history.accuracy[-1, OWNER] = 0
     assert f"{mean:.4f}, worst {scores[others].min():.4f} at" in str(run)
-    assert "peer 2 (cat) departed" in str(run)
+    assert "peer cat departed" in str(run)
     later = unlearn(run, ForgetRequest.samples(0, [1, 2]), "fast-retrain")
     assert later.recovery.peers == len(others)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import Phase, phase, showing_progress
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -41,7 +41,7 @@ def audit_progress(progress: Progress | None) -> Iterator[Progress]:
         yield progress or show
 
 
-def resolve_with_id(run: TrainedRun, request: ForgetRequest) -> ForgetRequest:
+def resolve_with_id(run: TrainedRun, request: ForgetRequest) -> ResolvedRequest:
     """Return the request resolved against a run's data, with an id."""
     validate.of_type(TrainedRun, run=run)
     validate.of_type(ForgetRequest, request=request)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
@@ -45,7 +45,7 @@ class ExactTarget:
     slack: float
 
 
-def retain_set_of(run: TrainedRun, request: ForgetRequest) -> PeerData:
+def retain_set_of(run: TrainedRun, request: ResolvedRequest) -> PeerData:
     """Return the retain set, derived directly from the request."""
     data = run.data
     goes = np.zeros(len(data.store), dtype=np.bool_)
@@ -62,7 +62,7 @@ def retain_set_of(run: TrainedRun, request: ForgetRequest) -> PeerData:
     return replace(data, dropped=gone, vacated=vacated)
 
 
-def overwrite_forget_set(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
+def overwrite_forget_set(run: TrainedRun, request: ResolvedRequest) -> TrainedRun:
     """Return the run with the forget set overwritten by copies of a retained sample.
 
     Any computation that does not read the forget set gives the same result on it.

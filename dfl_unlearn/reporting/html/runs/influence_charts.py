@@ -7,7 +7,7 @@ import numpy as np
 from matplotlib.colors import to_hex
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.peer_names import format_peer_id
+from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 from dfl_unlearn.reporting.html.document import (
     Chart,
@@ -94,7 +94,7 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             for i in order
         ]
         short = [
-            escape_for_plotly(format_peer_id(view.topology.labels, i)) for i in order
+            escape_for_plotly(name_of_peer(view.topology.labels, i)) for i in order
         ]
         title, side = f"Influence of {who} on every peer", "peer, nearest first"
         if n > _ROW_LABELS:

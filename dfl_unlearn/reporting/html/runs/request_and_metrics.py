@@ -2,7 +2,7 @@
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.request_description import (
     describe_class,
     describe_peers,
@@ -71,7 +71,7 @@ def request_section(view: ResultsView) -> Html:
     return h.section("Forget request", *parts, h.tag("p", f"Protocols: {names}."))
 
 
-def _describe_forget_set(view: ResultsView, request: ForgetRequest) -> str:
+def _describe_forget_set(view: ResultsView, request: ResolvedRequest) -> str:
     if request.about_graph or request.is_held_out:
         return describe_request(request, view.run.topology.labels)
     owners = describe_peers(request.peers, view.run.topology.labels)
@@ -80,7 +80,7 @@ def _describe_forget_set(view: ResultsView, request: ForgetRequest) -> str:
     return f"{'all data' if request.kind == 'peer' else 'selected samples'} of {owners}"
 
 
-def _describe_requester(view: ResultsView, request: ForgetRequest) -> str:
+def _describe_requester(view: ResultsView, request: ResolvedRequest) -> str:
     many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
     if many == 1:
         return f"{who} of {n}"

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.pairwise_privacy import (
@@ -49,7 +50,7 @@ def privacy_by_peer(view: ResultsView) -> PrivacyByPeer:
     if request is not None and request.peers == (source,) and not request.is_held_out:
         loss = PairwiseLoss.of(run, request)
     if loss is None or loss.proven.name == "none":
-        loss = PairwiseLoss.of(run, one_sample_request(run, source))
+        loss = PairwiseLoss.of(run, one_sample_request(run, Position(source)))
     size = loss.request.size(run.data)
     return PrivacyByPeer(
         loss=loss,

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields, replace
 from typing import get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer, format_peer_id
+from dfl_unlearn._core.peer_names import format_peer, name_of_peer
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -94,7 +94,7 @@ class TraceView:
         if peer is not None and self.topology.member(peer) != self.source_peer:
             labels = self.topology.labels
             raise InvalidArgumentError(
-                f"peer: must be {format_peer_id(labels, self.source_peer)}, whose "
+                f"peer: must be {name_of_peer(labels, self.source_peer)}, whose "
                 f"influence was traced, got {validate.safe_repr(peer)}; plot the run "
                 "instead"
             )

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     pre_request_exposure,
@@ -17,7 +17,7 @@ GOSSIP = "trajectory was gossip, not local gradient descent"
 
 def certificate_in_network(
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     certificates: Sequence[Certificate | None],
     violates: Sequence[tuple[str, str]],
     told: tuple[str, ...],

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.data.batch import TensorBatch, label_groups
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -34,7 +35,11 @@ def check_lenders(
             f"request: must leave peer {task.peer} a retain set, got none, and tokens, "
             f"nodes or inputs of one number have no means to lend; {remedy}"
         )
-    classes = (rows for peer in members for rows in _classes(retain.local(peer).labels))
+    classes = (
+        rows
+        for peer in members
+        for rows in _classes(retain.local(Position(peer)).labels)
+    )
     largest = max(map(len, classes), default=0)
     if largest < LEAST_GROUP:
         raise UnsupportedRequestError(
@@ -47,7 +52,10 @@ def with_lent_means(
     peers: ProtocolContext, task: LocalTask[TensorBatch]
 ) -> LocalTask[TensorBatch]:
     """Return a task whose retain set is the means; count and disclose the messages."""
-    lent = {peer: [*group_means(peers.retain.local(peer))] for peer in peers.members}
+    lent = {
+        peer: [*group_means(peers.retain.local(Position(peer)))]
+        for peer in peers.members
+    }
     inputs, labels = zip(*(mean for own in lent.values() for mean in own), strict=True)
     counts = np.zeros(peers.run.topology.n, np.int64)
     counts[list(lent)] = [len(own) for own in lent.values()]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import torch
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
@@ -51,7 +51,7 @@ class ScaledVariant(RequesterVariant):
 class DeltaVariant(RequesterVariant):
     """``reentry="delta"``: the change is broadcast, and peer j adds a_j times it."""
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Also reject influence weights that are unavailable for this run."""
         super().check(run, request)
         check_influence_weights(self.protocol.influence_weights, run, request.requester)

@@ -35,7 +35,7 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import SensitivityUnprovenError
@@ -132,7 +132,7 @@ class NetworkBound:
 
 
 def a_priori_sensitivity_bound(
-    method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
+    method: R2d, run: TrainedRun, request: ResolvedRequest, rewind: int
 ) -> NetworkBound:
     """Compute the bound from hyperparameters, run and request, without training."""
     constants = _loss_constants(method, run, request)
@@ -194,7 +194,7 @@ def a_priori_sensitivity_bound(
 
 
 def _rounding_error_bound(
-    run: TrainedRun, request: ForgetRequest, constants: LossConstants, regime: Regime
+    run: TrainedRun, request: ResolvedRequest, constants: LossConstants, regime: Regime
 ) -> RoundingBound:
     """Bound the rounding error of the rewound and the retrained stack."""
     config, local = run.config, run.config.local
@@ -229,7 +229,7 @@ def _rounding_error_bound(
 
 
 def _forgotten_fractions(
-    run: TrainedRun, request: ForgetRequest
+    run: TrainedRun, request: ResolvedRequest
 ) -> NDArray[np.float64]:
     """Return the fraction of each peer's samples removed by all requests so far."""
     retained = run.data.without(request).retained
@@ -238,7 +238,7 @@ def _forgotten_fractions(
 
 
 def _loss_constants(
-    method: R2d, run: TrainedRun, request: ForgetRequest
+    method: R2d, run: TrainedRun, request: ResolvedRequest
 ) -> LossConstants:
     """Return L over all peers, G over those that lost samples, and mu if convex."""
     gone = request.mask(run.data)
@@ -273,7 +273,7 @@ def _loss_constants(
 
 
 def _bound_conditions(
-    run: TrainedRun, request: ForgetRequest, form: str
+    run: TrainedRun, request: ResolvedRequest, form: str
 ) -> list[Assumption]:
     """Return the conditions of the bound, each held or violated."""
     config, local = run.config, run.config.local
@@ -313,7 +313,7 @@ def _bound_conditions(
     ]
 
 
-def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+def exact_certificate(run: TrainedRun, request: ResolvedRequest) -> Certificate:
     """Return the certificate of models that were never trained on the forget set."""
     return certify_exact(
         run,
@@ -334,7 +334,7 @@ def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
 
 
 def noised_rewind_certificate(
-    method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
+    method: R2d, run: TrainedRun, request: ResolvedRequest, rewind: int
 ) -> Certificate:
     """Return the certificate of the joint release of all peers' models."""
     bound = a_priori_sensitivity_bound(method, run, request, rewind)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
@@ -121,7 +121,7 @@ class OneModelBaseline:
     _name: ClassVar[str]
     supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject an unsuitable model, and peers that cannot all adopt the same one."""
         run_check(self, "check_model", run.model, run.data.num_classes)
         if not run.averages_by_weights:

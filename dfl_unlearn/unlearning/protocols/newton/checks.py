@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
@@ -43,7 +43,7 @@ def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> N
 
 
 def check_run_request_and_budget(
-    variant: NewtonVariant, run: TrainedRun, request: ForgetRequest
+    variant: NewtonVariant, run: TrainedRun, request: ResolvedRequest
 ) -> None:
     """Reject an unsupported run or request, or a release over budget."""
     protocol = variant.protocol

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
@@ -78,7 +78,7 @@ def infinite_bound(why: str) -> PriorBound:
 
 
 def bound_after_one_newton_step(
-    protocol: NewtonFields, run: TrainedRun, request: ForgetRequest, theta: Tensor
+    protocol: NewtonFields, run: TrainedRun, request: ResolvedRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound after one Newton step from the mean model ``theta``."""
     if why := why_no_bound(run):
@@ -111,7 +111,7 @@ def bound_after_one_newton_step(
 
 
 def requester_only_bound(
-    protocol: NewtonFields, run: TrainedRun, request: ForgetRequest, theta: Tensor
+    protocol: NewtonFields, run: TrainedRun, request: ResolvedRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound of a requester that corrects ``theta`` alone."""
     constants, origin = _proven_model_constants(run)
@@ -145,7 +145,7 @@ def _proven_model_constants(run: TrainedRun) -> tuple[dict[str, Assumption], str
 
 def _gradient_bound(
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     theta: Tensor,
     constants: dict[str, Assumption],
     *,

@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
@@ -40,7 +40,7 @@ class FixedPointVariant(NewtonVariant):
     target = "fixed point"
     target_in_full = "fixed point of D-SGD on the retain set"
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject training whose fixed point is unknown."""
         FixedPointEquation(run, run.data.without(request))
 
@@ -74,7 +74,7 @@ class FixedPointVariant(NewtonVariant):
             summed=True,
         )
 
-    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+    def prior_bound(self, run: TrainedRun, request: ResolvedRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
         why = "for the stack (training records no residual of it)"
         return infinite_bound(why_no_bound(run) or why)
@@ -93,7 +93,7 @@ class FixedPointVariant(NewtonVariant):
         """Send nothing: every peer computed its own model."""
         return noised
 
-    def distance_note(self, request: ForgetRequest) -> str:
+    def distance_note(self, request: ResolvedRequest) -> str:
         """Describe how the bound on the distance was measured."""
         return (
             "|R-| / mu over the stack of all peers' models, where R- is the residual "
@@ -119,13 +119,13 @@ class FixedPointVariant(NewtonVariant):
             )
         ]
 
-    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
         """List the messages between neighbours."""
         return (
             "the models and corrections that neighbours exchange are not noised: "
             f"scope {self.protocol.scope} covers only the final models",
         )
 
-    def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def notes(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
         """Return no note, since no result is sent."""
         return ()

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -47,7 +47,7 @@ class _LocalModelsVariant(MeanModelVariant):
         """False if recovery would mix models that are only covered individually."""
         return not (self.protocol.scope == "release" and self.protocol.recovery_rounds)
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Also reject influence weights that are unavailable for this run."""
         super().check(run, request)
         for owner in request.peers:
@@ -108,7 +108,7 @@ class _LocalModelsVariant(MeanModelVariant):
             transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
         return replace(mean, rows=rows, weights=weights, distance=distance)
 
-    def distance_note(self, request: ForgetRequest) -> str:
+    def distance_note(self, request: ResolvedRequest) -> str:
         """Describe how the bound on the distance was measured."""
         return (
             f"{GRADIENT_BOUND}, plus the largest distance of a peer's corrected model "

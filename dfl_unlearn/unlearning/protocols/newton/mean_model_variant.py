@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
     check_block_sizes,
@@ -76,7 +76,7 @@ class MeanModelVariant(NewtonVariant):
     cap_share = 1.0
     also_exposed = ""
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject a model or request for which the curvature is not defined."""
         how, model = self.protocol.curvature, run.model
         if how == "kfac":
@@ -135,7 +135,7 @@ class MeanModelVariant(NewtonVariant):
         """Distribute the corrected mean model; here every peer adopts it."""
         return mean
 
-    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+    def prior_bound(self, run: TrainedRun, request: ResolvedRequest) -> PriorBound:
         """Return the bound after one step that is solved exactly."""
         if lacks_owner(run, request):
             return infinite_bound("without the samples of an owner that is gone")
@@ -144,7 +144,7 @@ class MeanModelVariant(NewtonVariant):
         theta = self.starting_mean(run)
         return bound_after_one_newton_step(self.protocol, run, request, theta)
 
-    def distance_note(self, request: ForgetRequest) -> str:
+    def distance_note(self, request: ResolvedRequest) -> str:
         """Describe how the bound on the distance was measured."""
         return f"{GRADIENT_BOUND}; at most the cap"
 
@@ -195,7 +195,7 @@ class MeanModelVariant(NewtonVariant):
             )
         return assumptions
 
-    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
         """List the all-reduced sums, unless the guarantee covers them."""
         if self.protocol.views:
             return ()
@@ -214,7 +214,7 @@ class FromZeroVariant(MeanModelVariant):
     and the number of steps grows only logarithmically with its distance.
     """
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject a model whose result would depend on the starting point."""
         check_view_scope_supported(run)
 
@@ -232,14 +232,14 @@ class FromZeroVariant(MeanModelVariant):
             "message reveals the forget set.",
         )
 
-    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
         """Describe what the sums reveal about the retain set."""
         return (
             "sums over the retain set are not noised: combined with those of a later "
             "request, they reveal that request's forget set",
         )
 
-    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+    def prior_bound(self, run: TrainedRun, request: ResolvedRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
         return infinite_bound("for steps that start from zero")
 

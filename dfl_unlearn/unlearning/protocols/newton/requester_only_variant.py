@@ -45,7 +45,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.errors import MissingRecordError
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
@@ -67,7 +67,7 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
 class RequesterAloneVariant(NewtonVariant):
     """Scopes ``view`` and ``view_joint``: the noised model is the first message."""
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject a run whose owners cannot bound the correction locally."""
         check_view_scope_supported(run)
         if run.record is None or run.state.round not in run.record.training_residual:
@@ -87,12 +87,12 @@ class RequesterAloneVariant(NewtonVariant):
         peers.count(solver_iterations=iterations)
         return correction
 
-    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+    def prior_bound(self, run: TrainedRun, request: ResolvedRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
         theta = self.starting_mean(run)
         return requester_only_bound(self.protocol, run, request, theta)
 
-    def distance_note(self, request: ForgetRequest) -> str:
+    def distance_note(self, request: ResolvedRequest) -> str:
         """Describe how the bound on the distance was measured."""
         several = len(request.peers) > 1
         return (
@@ -121,7 +121,7 @@ class RequesterAloneVariant(NewtonVariant):
             ),
         ]
 
-    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
         """Name the model that the correction starts from."""
         return (
             "the mean of all models, which the correction starts from, is known from "
@@ -138,7 +138,9 @@ class RequesterAloneVariant(NewtonVariant):
         )
 
 
-def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Correction:
+def correct_from_owner_data_only(
+    run: TrainedRun, request: ResolvedRequest
+) -> Correction:
     """Correct the common model from the owners' local information only.
 
     The result's distance is the smallest bound that the owners can verify locally.
@@ -183,7 +185,7 @@ class _LocalStep:
 
 def _local_newton_step(
     run: TrainedRun,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     theta: Tensor,
     own: Tensor,
     path_length: float,
@@ -245,7 +247,7 @@ def _uncorrected_bound(
     parts: dict[int, Tensor],
     error: float,
     decay: float,
-    request: ForgetRequest,
+    request: ResolvedRequest,
     owner: NDArray[np.int64],
 ) -> float:
     """Return the smallest bound on the uncorrected part that all owners can verify.

@@ -5,7 +5,7 @@ from dataclasses import replace
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -56,13 +56,13 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
     return reduced
 
 
-def _is_whole_class(run: TrainedRun, request: ForgetRequest) -> bool:
+def _is_whole_class(run: TrainedRun, request: ResolvedRequest) -> bool:
     """Return whether a request names every retained sample of its class."""
     of_class = run.data.store.labels.numpy() == request.class_id
     return bool(((of_class & run.data.keep) == request.mask(run.data)).all())
 
 
-def ridge_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+def ridge_certificate(run: TrainedRun, request: ResolvedRequest) -> Certificate:
     """Return the certificate of ``subtract_and_solve``."""
     return certify_exact(
         run,

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import networkx as nx
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.curvature_statistics import Statistics
 from dfl_unlearn.unlearning.context import ProtocolContext
@@ -74,7 +74,7 @@ def assign_statistics_holder(peers: ProtocolContext, reduced: Statistics) -> Sta
 
 
 def statistics_exposure(
-    run: TrainedRun, request: ForgetRequest, what: str
+    run: TrainedRun, request: ResolvedRequest, what: str
 ) -> tuple[str, ...]:
     """Return the exposure lines for the statistics, which are never covered."""
     lines = [

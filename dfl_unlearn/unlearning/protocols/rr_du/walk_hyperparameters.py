@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
@@ -64,7 +64,7 @@ class WalkSchedule:
 
     @classmethod
     def of(
-        cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
+        cls, protocol: RrDuFields, run: TrainedRun, request: ResolvedRequest
     ) -> "WalkSchedule":
         """Use the hyperparameters, fitting those at their defaults to the run."""
         config, variant = run.config, choose_variant(protocol, run)
@@ -84,7 +84,7 @@ class WalkSchedule:
             over_budget=hops > max(_AFFORDABLE_HOPS, budget.hops(0)),
         )
 
-    def for_laps(self, run: TrainedRun, request: ForgetRequest) -> "WalkSchedule":
+    def for_laps(self, run: TrainedRun, request: ResolvedRequest) -> "WalkSchedule":
         """Return the schedule of whole laps that replace this fitted random walk."""
         if run.model.convex:
             budget = _GradientBudget.of(run, request, _LEAST_CONVEX_LAP_COST)
@@ -135,7 +135,7 @@ class _GradientBudget:
 
     @classmethod
     def of(
-        cls, run: TrainedRun, request: ForgetRequest, least_cost: float
+        cls, run: TrainedRun, request: ResolvedRequest, least_cost: float
     ) -> "_GradientBudget":
         """Aim at the fraction ``least_cost`` of retraining, or at a few passes."""
         # The size of a peer's forget set is not public; removal of an entire peer is.
