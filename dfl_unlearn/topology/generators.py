@@ -5,6 +5,7 @@ families take a ``seed``, use the package's keyed generator and redraw until the
 is connected, so equal arguments give equal graphs.
 """
 
+import itertools
 import math
 from collections.abc import Callable, Iterable
 
@@ -276,19 +277,38 @@ def stochastic_block(
     inside = n / blocks
     check_graph_size(n, n * ((inside - 1) * p_in + (n - inside) * p_out) / 2)
     sizes = [n // blocks + (b < n % blocks) for b in range(blocks)]
-    # NetworkX divides by log(1 - p), which is 0 if 1 - p rounds to 1.
-    inner, outer = (p if 1.0 - p < 1.0 else 0.0 for p in (p_in, p_out))
-    chance = [
-        [inner if a == b else outer for b in range(blocks)] for a in range(blocks)
-    ]
     graph = _redraw_until_connected(
-        lambda generator: nx.stochastic_block_model(sizes, chance, seed=generator),
+        lambda generator: _draw_blocks(sizes, p_in, p_out, generator),
         seed,
         f"p_in, p_out: must be large enough for a connected graph of {n} peers in "
         f"{blocks} blocks, got {p_in:g} and {p_out:g}; raise them",
     )
     block = np.repeat(np.arange(blocks), sizes).tolist()
     nx.set_node_attributes(graph, dict(enumerate(block)), "block")
+    return graph
+
+
+def _draw_blocks(
+    sizes: list[int], p_in: float, p_out: float, generator: np.random.Generator
+) -> nx.Graph:
+    """Draw a stochastic block model; NetworkX's draws differ between its versions."""
+    graph = nx.empty_graph(sum(sizes))
+    ends = np.cumsum(sizes).tolist()
+    # The order of these sets determines which pair gets which draw.
+    blocks = [set(range(end - k, end)) for end, k in zip(ends, sizes, strict=True)]
+    for one, other in itertools.combinations_with_replacement(blocks, 2):
+        pairs, p = itertools.product(one, other), p_out
+        if one is other:
+            inside = itertools.combinations(one, 2)
+            graph.add_edges_from(x for x in inside if generator.random() < p_in)
+            pairs, p = itertools.product((), ()), p_in
+        # The gaps between edges are geometric, so absent edges need no draws.
+        while 0 < 1 - p < 1:
+            gap = math.floor(math.log(generator.random()) / math.log(1 - p))
+            if (pair := next(itertools.islice(pairs, gap, None), None)) is None:
+                break
+            graph.add_edge(*pair)
+        graph.add_edges_from(pairs if p == 1 else ())
     return graph
 
 

@@ -125,3 +125,10 @@ def test_a_probability_that_never_connects_says_which_would():
 def test_impossible_sizes_are_refused_with_what_is_possible(build, error, message):
     with pytest.raises(error, match=message):
         build()
+
+
+def test_a_block_model_does_not_use_the_draws_of_networkx(monkeypatch):
+    monkeypatch.delattr(nx, "stochastic_block_model")
+    graph = families.stochastic_block(16, seed=0)
+    assert len(graph.edges) == 45
+    assert sorted(graph[0]) == [1, 7]
