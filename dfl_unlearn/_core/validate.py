@@ -134,13 +134,14 @@ def identifier(
     for name, value in named.items():
         if not isinstance(value, str) or not RUN_NAME.fullmatch(value):
             raise error(
-                f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}}, "
-                f"got {safe_repr(value)}"
+                f"{name}: must be 1 to 64 ASCII letters, digits, '.', '_' or '-', "
+                f"and begin with a letter or digit, got {safe_repr(value)}; rename it, "
+                "as in 'ring-16'"
             )
         if _DEVICE.fullmatch(value):
             raise error(
-                f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and not be a "
-                f"device name (con, nul, com1, ...), got {safe_repr(value)}; rename it"
+                f"{name}: must not be a device name of Windows (con, nul, com1, ...), "
+                f"got {safe_repr(value)}; rename it"
             )
 
 

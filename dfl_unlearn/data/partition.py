@@ -19,7 +19,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.strict_json import from_json
-from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.files.text_file import read_text
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, PEERS, check_limit
 from dfl_unlearn.data.batch import label_groups
 from dfl_unlearn.data.labels import natural_sort_key
@@ -300,9 +300,9 @@ def _plain_lists(given: Any) -> list[list[int]] | dict[str, list[int]]:
 
 def _read_lists(file: Path) -> Any:
     where = validate.strip_control_chars(str(file))
-    text = read_utf8(file, where, max_bytes=LOAD_BYTES.most // 8, remedy="(use a dict)")
+    text = read_text(file, where, max_bytes=LOAD_BYTES.most // 8, remedy="(use a dict)")
     try:
-        return from_json(text.decode())
+        return from_json(text)
     except (ValueError, RecursionError) as error:
         raise DataError(
             f"lists: {where} must be a JSON file, got {validate.safe_repr(str(error))}"

@@ -11,7 +11,7 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.strict_json import from_json
-from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.files.text_file import read_text
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.language.text_records import ChatPair, Document, QAPair, Text
@@ -45,9 +45,9 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
         InputFileError: If the file has no text, or a line is not such an object.
     """
     where = validate.strip_control_chars(str(path))
-    content = read_utf8(
+    content = read_text(
         Path(path), where, max_bytes=_MOST_BYTES, remedy="split the file"
-    ).decode()
+    )
     found: list[Text] = []
     ignored: set[str] = set()
     for place, value in _iter_json_values(content, where):

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,15 +12,16 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import DEFAULT_MIXING
-from dfl_unlearn.topology.readers.contact_trace import contact_columns, count_contacts
-from dfl_unlearn.topology.readers.edge_list import renumber_in_natural_order
+from dfl_unlearn.topology.readers.contact_trace import contact_columns, contact_times
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
 from dfl_unlearn.topology.readers.graph_file import (
     MAX_BYTES,
     decode_text,
     normalize_names,
     read_file,
 )
-from dfl_unlearn.topology.readers.text_table import split_rows_and_columns
+from dfl_unlearn.topology.readers.node_name_order import renumber_in_natural_order
+from dfl_unlearn.topology.readers.text_table import read_table
 from dfl_unlearn.topology.simple_graph import build_simple_graph, check_graph_size
 from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
 
@@ -35,24 +37,21 @@ def load_contacts(
 ) -> tuple[Topology, ListedNetworks]:
     r"""Read a contact trace as a topology that changes in every round.
 
-    Each line has a time and two peers, in any order; further columns are ignored. Times
-    are numbers or ISO 8601 dates. Starting at the first contact, time is cut into
-    windows, and in each round the peers that met in its window are neighbours.
+    Each line is ``time i j``; further columns are ignored, and the lines may be in any
+    order. Times are numbers, or dates such as ``2024-03-01 09:30``, ``2024/03/01`` and
+    ``1 Mar 2024``. Starting at the first contact, time is cut into windows, and in each
+    round the peers that met in its window are neighbours.
 
-    The columns are found by their names, such as ``time``, ``round`` or ``start_date``
-    and ``src`` or ``node1``, in a header or a comment. Where names do not decide, the
-    content does: the peers' columns share their names, and times tend to be sorted. If
-    several readings remain, the file is refused. If one of them is ``time i j``, or has
-    the first three columns with one called ``time``, that one is taken with a warning.
-
-    Any other line without a readable time is rejected if it names a peer. Otherwise it
-    is skipped at the top of the file, with a warning if it could be a contact.
+    Another order of the columns needs ``columns``, or a header or comment with names
+    such as ``time``, ``round`` or ``start_date`` and ``src`` or ``node1``. Without
+    them, a file whose time appears to be in another column is refused. Titles above
+    the contacts are skipped with a warning.
 
     Args:
         path: A text file, which may be compressed with gzip.
         window: Length of a window, in the file's unit of time; in seconds for dates.
         columns: The columns of the time and the two peers, in this order, by name or by
-            number from 0. None finds them.
+            number from 0. None follows the header, or takes the first three.
         keep_empty: Keep the windows without any contact, such as nights, as rounds of
             local training. By default they are skipped.
         largest_component: Drop all peers outside the largest component of the union.
@@ -84,11 +83,10 @@ def load_contacts(
     validate.integer(max_bytes=max_bytes, at_least=1)
     where = validate.strip_control_chars(str(path))
     text = decode_text(read_file(Path(path), where, max_bytes), where)
-    contacts = contact_columns(split_rows_and_columns(text, where), where, columns)
-    links = renumber_in_natural_order(
-        contacts.links(where), where, comma=contacts.table.separator in ";\t"
-    )
-    union = count_contacts(links)
+    table, (time, i, j) = contact_columns(read_table(text, where), columns)
+    times = contact_times(table, time)
+    links = renumber_in_natural_order(table.edges(i, j), where)
+    union = _count_contacts(links)
     check_graph_size(union.n, len(union.tails), source=where)
     graph, names = build_simple_graph(
         union, list(range(union.n)), largest_component=largest_component, source=where
@@ -100,7 +98,6 @@ def load_contacts(
         labels=normalize_names(names, where),
     )
 
-    times = contacts.times(where)
     # Rounding keeps a time such as 0.3 out of the window that ends at 3 * 0.1.
     rounds = np.floor(np.round((times - times.min()) / window, 9))
     index = {name: peer for peer, name in enumerate(names)}
@@ -120,3 +117,12 @@ def load_contacts(
     for t, i, j in np.unique(found, axis=0).tolist():
         edges[t].append(f"{i}-{j}")
     return topology, ListedNetworks(n=topology.n, networks=tuple(map(" ".join, edges)))
+
+
+def _count_contacts(links: EdgeArrays) -> EdgeArrays:
+    """Merge all contacts of a pair into one edge, whose weight is their number."""
+    low, high = np.sort([links.tails, links.heads], axis=0)
+    pairs = low * links.n + high
+    _, first, counts = np.unique(pairs, return_index=True, return_counts=True)
+    weights = [{"weight": float(count)} for count in counts]
+    return replace(links.select_edges(first), attributes=weights)

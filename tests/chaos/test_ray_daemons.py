@@ -44,7 +44,7 @@ def ended(how, name, round_, folder):
         timeout=240,
     )
     assert rest_of(marker) == []
-    assert not list(Path(short).glob("dfl-ray-*"))
+    assert not list(Path(short).glob("dfl-*"))
     shutil.rmtree(short, ignore_errors=True)
     assert "resume with: dfl-unlearn resume" in answer.stdout, answer.stderr[-2000:]
     return answer.stdout, answer.returncode

@@ -489,7 +489,7 @@ def test_every_kind_is_listed_with_help(kind, capsys):
         ("ledger demo --owner 3", 2, "owner: must be"),
         ("ledger demo --delta 1", 2, "delta: must be"),
         ("list things", 2, "KIND: must be one of"),
-        ("demo --name ../x", 2, "run name: must match"),
+        ("demo --name ../x", 2, "run name: must be 1 to 64"),
     ],
 )
 @pytest.mark.long

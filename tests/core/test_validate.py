@@ -111,7 +111,9 @@ def test_run_names_that_are_safe_on_disk_pass(name):
 
 @pytest.mark.parametrize("name", ["", ".", "..", "-a", "a/b", "a b", "ä", "0" * 65, 3])
 def test_run_names_that_are_not_are_refused(name):
-    with pytest.raises(InvalidArgumentError, match=r"^name: must match \[A-Za-z0-9\]"):
+    with pytest.raises(
+        InvalidArgumentError, match=r"^name: must be 1 to 64 ASCII letters"
+    ):
         validate.identifier(name=name)
 
 
@@ -147,7 +149,7 @@ def test_text_for_a_terminal_has_no_control_or_invisible_letters():
 
 @pytest.mark.parametrize("name", ["con", "NUL", "Com1", "lpt9.log", "aux.x.y"])
 def test_names_of_devices_are_refused(name):
-    with pytest.raises(ConfigError, match=r"run name: must match .*device.*rename it"):
+    with pytest.raises(ConfigError, match=r"run name: must not be a device.*rename it"):
         validate.identifier(error=ConfigError, **{"run name": name})
 
 

@@ -90,7 +90,7 @@ def test_each_request_is_checked_by_itself(data):
 def test_only_a_list_of_rows_can_be_coalesced():
     with pytest.raises(InvalidArgumentError, match="kind 'peer'; use coalesce"):
         ForgetRequest(kind="peer", peers=(1,), coalesced=("a", "b"))
-    with pytest.raises(InvalidArgumentError, match="coalesced: must match"):
+    with pytest.raises(InvalidArgumentError, match="coalesced: must be 1 to 64"):
         ForgetRequest(kind="samples", peers=(1,), items=((0,),), coalesced=("../a",))
 
 

@@ -115,7 +115,7 @@ BAD = {
     "overflows": (("learning_rate = 0.1", "learning_rate = 1e999"), "must be finite"),
     "huge integer": (
         ("rounds = 5", "rounds = 1" + "0" * 4999),
-        "rounds: .*5000 digits",
+        "not valid TOML: .*5000 digits",
     ),
     "unknown name": (('use = "ring"', 'use = "rign"'), "topology.use.*'ring'"),
     "unknown protocol": (
@@ -126,7 +126,7 @@ BAD = {
         ("rounds = 5", 'rounds = 5\nschedule = { use = "constant" }'),
         r"training.schedule.use: constant takes Python objects .*; use Python",
     ),
-    "bad run name": (('"small"', '"../x"'), "run name: must match"),
+    "bad run name": (('"small"', '"../x"'), "run name: must be 1 to 64"),
     "missing field": (("peer = 1", ""), "forget.0.*peer: is missing"),
     "nothing would arrive": (
         (
@@ -176,13 +176,13 @@ def test_all_errors_are_reported_together(tmp_path):
 
 def test_a_repeated_json_key_is_refused(tmp_path):
     text = '{\n "seed": 1,\n "seed": 2\n}'
-    with pytest.raises(ConfigError, match=r"exp.json: duplicate key 'seed' \(line 3\)"):
+    with pytest.raises(ConfigError, match=r"exp.json: .*repeated key 'seed'"):
         load(tmp_path, text, name="exp.json")
 
 
 @pytest.mark.parametrize("text", ['{"a": NaN}', '{"a": 1e999}'])
 def test_json_numbers_must_be_finite(tmp_path, text):
-    with pytest.raises(ConfigError, match=r"must be finite|unknown key"):
+    with pytest.raises(ConfigError, match=r"the number|unknown key"):
         load(tmp_path, text, name="exp.json")
 
 

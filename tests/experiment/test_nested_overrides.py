@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 import pytest
 
 from dfl_unlearn._core.dataclass_parsing import declared_settings
-from dfl_unlearn._core.files.config_file import format_toml_value, to_toml
+from dfl_unlearn._core.files.config_file import to_toml
 from dfl_unlearn.cli.locate_and_run import build_protocol_or_method
 from dfl_unlearn.engine.config import LocalSteps, trainers
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
@@ -61,7 +61,7 @@ def single_changes(default):
 def test_one_override_leaves_all_other_fields_at_the_entrys_defaults(kind):
     assert build_protocol_or_method(kind, [], "entry") == replace(kind())
     for key, new, expected in single_changes(kind()):
-        text = f"{key}={format_toml_value(new)}"
+        text = key + to_toml({"x": new}).removeprefix("x")
         assert build_protocol_or_method(kind, [text], "entry") == expected, text
 
 

@@ -4,7 +4,7 @@
   request
 - ``_core.files.config_file.parse_override``: overrides
 - ``_core.dataclass_parsing.parse_dataclass_strict``: all of these
-- ``_core.files.text_file.read_utf8``: all of these and the graphs
+- ``_core.files.text_file.read_text``: all of these and the graphs
 - ``topology.readers.graph_file.read_graph``: graphml, gml, edges
 - ``_core.files.safetensors_io.from_safetensors``: safetensors, run
 - ``simulation.folder.run_folder`` (JSON, text, results): results, run

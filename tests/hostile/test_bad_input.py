@@ -129,7 +129,7 @@ CONFIG = {
     "a huge integer": (
         "rounds = 2",
         "rounds = 1" + "0" * 4999,
-        r"training\.rounds: must be .*<= 10000000, got a number with 5000 digits",
+        r"not valid TOML: .* 5000 digits",
     ),
     "nesting": (
         "rounds = 2",
@@ -139,7 +139,7 @@ CONFIG = {
     "a NUL byte": (
         "rounds = 2",
         "rounds = 2 # \0",
-        r"InputFileError: exp.toml: NUL byte",
+        r"InputFileError: exp.toml: NUL at",
     ),
     "no TOML": ("rounds = 2", "rounds 2", r"ConfigError: exp\.toml: not valid TOML: "),
     "the same key twice": ("rounds = 2", "rounds = 2\nrounds = 3", r"not valid TOML: "),
@@ -265,16 +265,16 @@ def as_json(old, new):
 JSON = {
     "a key twice": (
         as_json('"x",', '"x",\n "seed": 1,\n "seed": 2,'),
-        r"ConfigError: exp\.json: duplicate key 'seed' \(line 3\)",
+        r"ConfigError: exp\.json: .*repeated key 'seed'",
     ),
-    "NaN": (as_json("2", "NaN"), r"training\.rounds: .*nan"),
-    "1e999": (as_json("2", "1e999"), r"training\.rounds: .*inf"),
-    "a huge integer": (as_json("2", "9" * 5000), r"rounds: .*number with 5000 digits"),
+    "NaN": (as_json("2", "NaN"), "not valid JSON: the number NaN"),
+    "1e999": (as_json("2", "1e999"), "not valid JSON: the number 1e999"),
+    "a huge integer": (as_json("2", "9" * 5000), r"not valid JSON: .* 5000 digits"),
     "nesting": ("[" * 100_000, r"ConfigError: exp\.json: nested deeper than 32 levels"),
     "nested tables": ('{"a":' * 50 + "1" + "}" * 50, r"nested deeper than 32 levels"),
     "a list": ("[1]", r"must hold one JSON object, got \[1\]"),
     "no JSON": ("{", r"not valid JSON"),
-    "half a letter": (as_json('"x"', '"\\ud800"'), r"half of a surrogate pair"),
+    "half a letter": (as_json('"x"', '"\\ud800"'), "surrogates not allowed"),
     "null": (as_json("2", "null"), r"training\.rounds: expected integer, got null"),
 }
 
@@ -332,7 +332,7 @@ FILES = {
     "over 1 MiB": (
         "big.toml",
         lambda p: p.write_text("#" * (2**20 + 1)),
-        r"InputTooLargeError: big\.toml is 1 MB; limit 1 MB",
+        r"InputTooLargeError: big\.toml is 1[.0-9]* MB; limit 1 MB",
     ),
     "YAML": (
         "x.yaml",
@@ -368,7 +368,7 @@ def test_a_file_without_permission_is_named(command, tmp_path, monkeypatch):
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("pathlib.Path.open", forbidden)
-    message = r"InputFileError: exp\.toml: no permission to read it"
+    message = r"InputFileError: exp\.toml: permission denied"
     refused(command, tmp_path, ["run", "exp.toml"], message)
 
 
@@ -468,7 +468,7 @@ def test_a_mistake_in_a_graph_file_is_named(case, command, tmp_path):
         ("g.gml", "graph " + "[" * 40, r"InputTooLargeError: .*32 levels"),
         ("g.edges", "a b\nb\n", r"TopologyError: g\.edges: line 2: must be 'u v'"),
         ("g.edges", "a b {'weight':-1}", r"weight must be positive and finite, got "),
-        ("g.txt", "a b nan", r"weight must be positive and finite, got nan"),
+        ("g.txt", "a b nan", "line 1: .*write the weight as a number"),
         ("g.gpickle", "x", r"UnsafeFormatError: g\.gpickle: .*can run code"),
         ("g.pt", "x", r"UnsafeFormatError: g\.pt: .*can run code"),
         ("g.yaml", "a: b", r"UnsupportedFormatError: g\.yaml"),
@@ -508,7 +508,7 @@ def test_a_large_graph_file_needs_permission(command, tmp_path):
         command,
         tmp_path,
         ["run", "exp.toml", "--max-graph-mb", 1],
-        r"InputTooLargeError: g\.graphml is 1 MB; limit 1 MB \(raise with --max-graph",
+        r"InputTooLargeError: g\.graphml is .* MB; limit 1 MB \(raise with --max-g",
     )
     for limit in ([], ["--max-graph-mb", 2]):
         code, _, complaint = command("run", "exp.toml", "--dry-run", *limit)
@@ -565,11 +565,11 @@ DATA = {
     ),
     "objects": (
         {"labels": np.array([{}] * 20, dtype=object)},
-        r"UnsafeFormatError: mine\.npz: labels holds Python objects",
+        r"InputFileError: mine\.npz: .*plain numbers",
     ),
     "half floats": (
         {"inputs": np.zeros((20, 4), np.float16)},
-        r"UnsupportedFormatError: mine\.npz: inputs must be one of float32",
+        r"UnsupportedFormatError: mine\.npz: 'inputs' must be one of float32",
     ),
 }
 
@@ -615,9 +615,7 @@ def test_a_bad_run_name_is_refused_everywhere(name, command, tmp_path):
     (tmp_path / "named.toml").write_text(
         EXPERIMENT.replace('"small"', json.dumps(name))
     )
-    message = (
-        r"ConfigError: .*run name: must match \[A-Za-z0-9\]\[A-Za-z0-9\._-\]\{0,63\}"
-    )
+    message = r"ConfigError: .*run name: must .*rename it"
     for words in (
         ["run", "exp.toml", f"--name={name}"],
         ["run", "named.toml"],

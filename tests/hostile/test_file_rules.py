@@ -105,7 +105,7 @@ def test_request_and_protocol_names_cannot_be_paths(finished, tmp_path, capsys):
     )
     code = command("unlearn", finished / "runs/x", "--request", tmp_path / "r.toml")
     assert code == 2
-    assert "request_id: must match [A-Za-z0-9]" in capsys.readouterr().err
+    assert "request_id: must be 1 to 64" in capsys.readouterr().err
     assert sorted(finished.rglob("*")) == before
     assert os.listdir(tmp_path) == ["r.toml"]
 
@@ -114,7 +114,7 @@ def test_request_and_protocol_names_cannot_be_paths(finished, tmp_path, capsys):
     "name", ["../x", "/etc", "a/b", "con", "", "x" * 300, "a\n", "a\0", "-x", ".x"]
 )
 def test_a_run_folder_of_a_bad_name_is_never_made(tmp_path, name):
-    with pytest.raises(ConfigError, match="name: must match"):
+    with pytest.raises(ConfigError, match=r"name: must .*rename it"):
         RunFolder.create(tmp_path / "runs", name)
     assert os.listdir(tmp_path) == []
 

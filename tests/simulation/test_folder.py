@@ -60,7 +60,7 @@ def test_a_numbered_long_name_is_still_a_legal_name(tmp_path):
 
 @pytest.mark.parametrize("name", ["", "../up", ".hidden", "a/b", "a b", "a" * 65, "ä"])
 def test_a_bad_run_name_is_refused_and_nothing_is_made(tmp_path, name):
-    with pytest.raises(ConfigError, match="name: must match"):
+    with pytest.raises(ConfigError, match=r"name: must .*rename it"):
         RunFolder.create(tmp_path / "runs", name)
     assert not (tmp_path / "runs").exists()
 

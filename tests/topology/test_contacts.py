@@ -40,8 +40,9 @@ FORMS = {
     "floats": ("", "{t}.0 {i}.0 {j}.0\n"),
 }
 OTHER_FORMS = {
-    "titles": ("Contacts\ntime,i,j\ns,id,id\n", "{t},{i},{j}\n"),
-    "time last": ("", "{i} {j} {t}\n"),
+    "titles": ("# Contacts\n\nTIME,I,J\n,,\n", "{t},{i},{j}\n"),
+    "dates among blanks": ("", "{date} {i} {j}\n"),
+    "decimal commas": ("", "{t},0 {i} {j}\n"),
     "time last, named": ("source,target,time\n", "{i},{j},{t}\n"),
 }
 
@@ -86,13 +87,30 @@ def test_peers_outside_the_largest_component_can_be_dropped(tmp_path):
     assert (topology.n, schedule.networks) == (6, MINUTES)
 
 
-@pytest.mark.parametrize("name", ["trace.txt", "trace.txt.gz"])
 @pytest.mark.parametrize("form", FORMS)
-def test_a_trace_given_as_an_edge_list_is_recognized(form, name, tmp_path):
-    with pytest.warns(UserWarning, match="contact trace.*load_contacts"):
-        topology = load_topology(write(tmp_path, form, name=name))
-    assert topology.n == 6
-    assert [w for *_, w in topology.graph.edges(data="weight")] == [4.0] * 6
+def test_a_trace_given_as_an_edge_list_is_refused(form, tmp_path):
+    with pytest.raises(errors.TopologyError, match=r"'u v'|parallel edges"):
+        load_topology(write(tmp_path, form))
+
+
+@pytest.mark.parametrize("separator", [",", " ", "\t"])
+@pytest.mark.parametrize(
+    "form", ["%Y/%m/%d", "%d %b %Y", "%d-%b-%Y", "%B %d %Y", "%d %B %Y %H:%M"]
+)
+def test_unambiguous_dates_are_read(form, separator, tmp_path):
+    days = pd.to_datetime(["2024-03-02", "2024-02-28", "2024-03-01"]).strftime(form)
+    rows = zip(days, "abc", "bca", strict=True)
+    (path := tmp_path / "t.txt").write_text("\n".join(map(separator.join, rows)))
+    _, schedule = load_contacts(path, window=86400, keep_empty=True)
+    assert schedule.networks == ("1-2", "", "0-2", "0-1")
+
+
+def test_titles_and_units_around_the_header_are_named(tmp_path):
+    text = "Contacts by day\nsrc dst time\nid id s\n1 2 20\n2 3 90\n"
+    (path := tmp_path / "t.txt").write_text(text)
+    with pytest.warns(UserWarning, match="line [13]: left out") as said:
+        _, schedule = load_contacts(path, window=50)
+    assert (len(said), schedule.networks) == (2, ("0-1", "1-2"))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -118,9 +136,10 @@ def test_edge_lists_with_integer_weights_are_not_traces(seed, tmp_path):
     [
         ("", {}, "must be a contact"),
         ("1 2\n2 3\n", {}, "line 1: must be a contact.*load_topology"),
-        ("20 a b\n40 b\n", {}, "line 2: must be a contact"),
+        ("20 a b\n40 b\n", {}, "line 2: .*two ends"),
         ("20 a b\nnoon b c\n", {}, "line 2: .*ISO 8601"),
         ("980;a;b\n1.000;b;c\n", {}, "line 2: .*thousands"),
+        ("01/02/2024 a b\n03/02/2024 b c\n", {}, "line 1: .*ISO 8601"),
         ("x 1 2\n20 2 3\n40 1 3\n", {}, "line 1: .*as numbers"),
         ("20 a b\n", {"window": 0}, "window"),
         ("0 a b\n1e15 a b\n", {"keep_empty": True}, "window: .*longer window"),

@@ -40,7 +40,7 @@ READ = {
     "konect": ("% sym unweighted\n% 2 3 3\n1 2\n2 3\n", ("1 2 3", "1-2 2-3", "")),
     "snap": ("# Nodes: 3 Edges: 2\n# FromNodeId\tToNodeId\n0\t1\n1\t2\n", PATH),
     "slashes": ("// made by hand\n0 1\n1 2\n", PATH),
-    "a comment behind a link": ("0 1 # first\n1 2#second\n", PATH),
+    "a comment behind a link": ("0 1 # first\n1 2 #second\n", PATH),
     "times of konect": (
         "% sym positive\n1 2 3 1092\n2 3 1 1093\n",
         ("1 2 3", "1-2:3 2-3:1", ""),
@@ -66,56 +66,14 @@ READ = {
     ),
     "a title above the names": (
         "Clinics of 2024\n\nsource,target,weight\na,b,2.5\nb,c,1\n",
-        (*WEIGHED[:2], "line 1: left out 'Clinics of 2024': not an edge"),
+        (*WEIGHED[:2], "line 1: left out 'Clinics of 2024'"),
     ),
     "unknown names above numbers": (
         "Absender,Empfaenger\n0,1\n1,2\n",
-        (*PATH[:2], "line 1: left out 'Absender Empfaenger': not an edge"),
+        (*PATH[:2], "line 1: left out 'Absender Empfaenger'"),
     ),
     "a separator for spreadsheets": ("sep=;\n0;1\n1;2\n", PATH),
-    # counts
-    "vertices and links": (
-        "4 5\n1 2\n2 3\n3 4\n4 1\n1 3\n",
-        (
-            "1 2 3 4",
-            "1-2 1-3 1-4 2-3 3-4",
-            "line 1: left out '4 5', which counts 4 vertices and 5 edges",
-        ),
-    ),
-    "a ring with its counts": (
-        "3 3\n0 1\n1 2\n2 0\n",
-        (
-            "0 1 2",
-            "0-1 0-2 1-2",
-            "line 1: left out '3 3', which counts 3 vertices and 3 edges",
-        ),
-    ),
-    "vertices alone": (
-        "3\n0 1\n1 2\n",
-        (*PATH[:2], "line 1: left out 3, which counts the rest"),
-    ),
-    "vertices and links in two lines": (
-        "3\n2\n0 1\n1 2\n",
-        (
-            *PATH[:2],
-            "line 1: left out 3, which counts the rest; "
-            "line 2: left out 2, which counts the rest",
-        ),
-    ),
-    "a matrix below its size": (
-        "3\n0 1 0\n1 0 1\n0 1 0\n",
-        (*PATH[:2], "line 1: left out 3, which counts the rest"),
-    ),
-    "counts of links in both directions": (
-        "3 2\n0 1\n1 0\n1 2\n2 1\n",
-        (
-            *PATH[:2],
-            "line 1: left out '3 2', which counts 3 vertices and 2 edges; "
-            "read as undirected: each edge is given in both directions",
-        ),
-    ),
-    "printed pairs": ("(0, 1)\n(1, 2)\n", PATH),
-    "printed triples": ("('a', 'b', 2.5),\n('b', 'c', 1)\n", WEIGHED),
+    # names
     "a number behind a name": (
         "Clinic #1,Clinic #2\nClinic #2,hub # here\n",
         ("Clinic #1 Clinic #2 hub", "Clinic #1-Clinic #2 Clinic #2-hub", ""),
@@ -162,16 +120,12 @@ READ = {
             "'b' and 'B' are two peers; make the names identical if they are one",
         ),
     ),
-    # other formats in a text file
-    "metis": (
-        "4 4\n2\n1 3 4\n2 4\n2 3\n",
-        (
-            "1 2 3 4",
-            "1-2 2-3 2-4 3-4",
-            "read as a METIS file: each line has a vertex's neighbours",
-        ),
-    ),
-    "pajek": ("*Vertices 3\n*Edges\n1 2\n2 3\n", ("1 2 3", "1-2 2-3", "")),
+    "dictionaries and commas": ("a,b,{'weight': 2.5}\nb,c,{'weight': 1}\n", WEIGHED),
+    "dictionaries and comments": ("# two words\n0 1 {}\n1 2 {}\n", PATH),
+    "decimal commas and blanks": ("a b 2,5\nb c 1,0\n", WEIGHED),
+    "aligning tabs": ("\t0\t\t1\n1\t2\n", PATH),
+    "a banner": ("######\n0 1\n1 2\n", PATH),
+    "a sharp in a name": ("F C#\nC# D\n", ("C# D F", "C#-D C#-F", "")),
 }
 
 
@@ -182,69 +136,57 @@ def test_a_list_of_links_is_read_as_it_is_meant(case, tmp_path):
 
 
 REFUSED = {
-    "an error value": ("0 1 #N/A\n1 2 2.5\n", "line 1: .* '#N/A'; it is a spreadsheet"),
-    "an error value in a table": ("a,b\nb,#REF!\n", "line 2: .* got '#REF!'"),
-    "an error value in front": ("0 1\n#NAME? 2\n", "line 2: .* got '#NAME.'"),
-    "a narrow column": ("0 1 ########\n1 2 2.5\n", "line 1: .* got '########'"),
-    "mixed separators": ("0, 1\n1 2\n2 0\n", "line 1: .*by spaces, or all by the same"),
-    "other mixed separators": ("0,1\n1,2\n2 0\n", "line 3: .*separated by ','"),
+    "an error value": ("0 1 #N/A\n1 2 2.5\n", "line 1: .*error value"),
+    "an error value in a table": ("a,b\nb,#REF!\n", "line 2: .*error value"),
+    "an error value in front": ("0 1\n#NAME? 2\n", "line 2: .*error value"),
+    "an error value of another language": ("0 1 #N/V\n1 2 1\n", "line 1: .*error v"),
+    "a narrow column": ("0 1 ########\n1 2 2.5\n", "line 1: .*error value"),
+    "mixed separators": ("0, 1\n1 2\n2 0\n", "line 1: .*one separator"),
+    "other mixed separators": ("0,1\n1,2\n2 0\n", "line 3: .*one separator"),
     "a missing end": ("a,b\nb,\nb,c\n", "line 2: must be 'u v'"),
     "a missing end with a weight": ("a\tb\t1\nb\t\t2\n", "line 2: .*two ends"),
     "a missing number": ("0,1\n1,nan\n", "both ends of each edge, got 'nan'"),
-    "names of columns alone": ("source,target\n", "line 1: must have edges below"),
+    "names of columns alone": ("source,target\n", "line 1: must be followed by rows"),
     "more columns than names": (
         '"source" "target"\n"1" "a" "b"\n"2" "b" "c"\n',
-        "line 2: must be 2 columns as line 1 names them",
+        "line 2: must be 2 columns",
     ),
-    "a count that can be a link": (
-        "3 2\n0 1\n1 2\n",
-        "line 1: .* '3 2'; it can be both: delete it if it holds",
-    ),
-    "a count that is wrong": ("4 9\n1 2\n2 3\n3 4\n4 1\n", "line 1: .* 4 and 4, got"),
-    "a lone count that is wrong": (
-        "7\n1 2\n2 3\n",
-        "line 1: .*vertices, 3, or edges, 2, got '7'",
-    ),
+    "counts": ("4 5\n1 2\n2 3\n3 4\n4 1\n1 3\n", "line 1: .*numbers of vertices"),
+    "counts of arcs": ("3 2\n0 1\n1 0\n1 2\n2 1\n", "line 1: .*numbers of vertices"),
+    "a count that can be a link": ("3 2\n0 1\n1 2\n", "line 1: .*numbers of vertices"),
+    "a count that is wrong": ("4 9\n1 2\n2 3\n3 4\n4 1\n", "line 1: .*numbers of vert"),
+    "counts with a lone vertex": ("5 3\n1 2\n2 3\n3 4\n", "line 1: .*numbers of vert"),
+    "a lone count": ("3\n0 1\n1 2\n", "line 1: must be 'u v'"),
+    "counts in words": ("nodes 3\nedges 2\n1 2\n2 3\n", "got 'nodes' among numbers"),
     "one number in two ways": ("08 9\n9 8\n", "got '08' and '8'"),
     "rounded numbers": ("1.23457e+06 1\n1 2\n", "1.23457e.06, which was rounded"),
-    "a name with a mark of comments": (
-        "F C#\nC# D\n",
-        "line 1: .* spaces around the #",
-    ),
-    "code": ("a b {'weight': __import__('os')}\n", "line 1: .* attributes as in"),
-    "deep code": ("a b {" + "[" * 9999 + "}\n", "line 1: .* attributes as in"),
-    "lines between names": ("0 - 1\n1 - 2\n", "line 1: .* got the name '-'; remove"),
-    "an error value of another language": ("0 1 #N/V\n1 2 1\n", "got '#N/V'"),
-    "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .* remove the lines that are"),
-    "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .* first word of the others"),
+    "code": ("a b {'weight': __import__('os')}\n", "attributes as in"),
+    "deep code": ("a b {" + "[" * 9999 + "}\n", "attributes as in"),
+    "a lone name among dictionaries": ("a\na b {}\n", "attributes as in"),
+    "lines between names": ("0 - 1\n1 - 2\n", "line 1: .*punctuation"),
     "arrows": ("a->b\nb->c\n", "line 1: must be 'u v'"),
-    "arrows and blanks": ("0 -> 1\n1 -> 2\n", "line 1: .* got the name '->'"),
-    "neighbours behind a colon": (
-        "0: 1\n1: 0 2\n2: 1\n",
-        "line 1: .* got the name '0:'",
-    ),
-    "half a bracket": ("[(0,1)\n(1,2)]\n", "line 1: .* got the name '.*0'"),
-    "counts in words": ("nodes 3\nedges 2\n1 2\n2 3\n", "got 'nodes' among numbers"),
-    "a comment that may be a name": (
-        "a,b\nb,c\nc,a #1\n",
-        "line 3: .* quote names that contain one",
-    ),
-    "an open quotation": ('"a,b\n' + "b,c\n" * 20, "line 1: .* quotation mark"),
+    "arrows and blanks": ("0 -> 1\n1 -> 2\n", "line 1: .*punctuation"),
+    "neighbours behind a colon": ("0: 1\n1: 0 2\n2: 1\n", "line 1: .*punctuation"),
+    "printed pairs": ("(0, 1)\n(1, 2)\n", "line 1: .*punctuation"),
+    "a comment without a blank": ("0 1\n1 2#second\n", "line 2: .*comments"),
+    "a comment that may be a name": ("a,b\nb,c\nc,a #1\n", "line 3: .*comments"),
+    "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .*first word"),
+    "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .*first word"),
+    "an open quotation": ('"a,b\n' + "b,c\n" * 20, "quotation mark"),
     "bipartite": ("% bip unweighted\n1 1\n1 2\n", "one set of vertices"),
     "directed of konect": ("% asym unweighted\n1 2\n2 3\n", "directed graph .edge 1.2"),
     "directed of gephi": (
         "Source,Target,Type\na,b,Directed\nb,c,Directed\n",
         "directed graph .edge a.b",
     ),
-    "metis or links": (
-        "5 5\n2 5\n1 3\n2 4\n3 5\n4 1\n",
-        "line 1: .*it can be both: save a METIS file as .graph",
-    ),
-    "neighbours or weights": ("0 1 2\n1 0 2\n2 0 1\n", "save adjacency lists as"),
-    "neighbours": ("0 1 2\n1 2\n2\n", "line 3: .* adjacency lists as .adjlist"),
-    "a tab and a blank": ("a\tb 1\nb\tc 2\n", "line 1: .*separate all columns by tabs"),
+    "metis": ("4 4\n2\n1 3 4\n2 4\n2 3\n", "line 2: .*extension"),
+    "metis or links": ("5 5\n2 5\n1 3\n2 4\n3 5\n4 1\n", "line 1: .*numbers of vert"),
+    "pajek": ("*Vertices 3\n*Edges\n1 2\n2 3\n", "line 2: .*extension"),
+    "neighbours or weights": ("0 1 2\n1 0 2\n2 0 1\n", "as .adjlist"),
+    "neighbours": ("0 1 2\n1 2\n2\n", "line 3: .*extension"),
     "weights of two kinds": ("a;b;2,5\nb;c;1.5\n", "line 2: .* decimal comma"),
     "both directions that differ": ("a b 1\nb a 2\n", "got 1.0 and 2.0; make them"),
+    "one endless line": ("0 1\n" * 9999 + "1 " * 9999, "lines of similar length"),
 }
 
 
@@ -288,18 +230,6 @@ def test_arcs_of_a_list_need_a_word(tmp_path):
     assert read(tmp_path, arcs, make_undirected=True) == PATH
 
 
-def test_a_million_links_would_be_read_like_ten(tmp_path):
-    """Plain files take another way than those with a comment at the end."""
-    draw = random.Random(3)
-    graph = nx.gnm_random_graph(40, 200, seed=3)
-    edges = [f"{u} {v} {draw.randint(1, 9)}" for u, v in graph.edges]
-    draw.shuffle(edges)
-    plain = read(tmp_path, "# n\n" + "\n".join(edges) + "\n")
-    assert plain == read(tmp_path, "\n".join([*edges, "# end"]))
-    assert plain == read(tmp_path, "\n".join(edges).replace(" ", ","), "g.csv")
-    assert len(plain[1].split()) == 200
-
-
 @pytest.mark.parametrize("seed", range(20))
 def test_what_libraries_write_comes_back(seed, tmp_path):
     """Any order of links, and any first link, is the same graph."""
@@ -338,16 +268,6 @@ def test_numbers_of_savetxt_and_of_frames_are_the_same_peers(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "text", ["5 3\n1 2\n2 3\n3 4\n", "5 4\n1 2\n2 3\n3 4\n4 1\n", "9 2\n0 1\n1 2\n"]
-)
-def test_a_first_link_that_may_count_vertices_without_links_is_named(text, tmp_path):
-    path = tmp_path / "links.txt"
-    path.write_text(text)
-    with pytest.warns(UserWarning, match=f"line 1: read '{text[:3]}' as an edge; if"):
-        assert len(load_topology(path).edges) == text.count("\n")
-
-
-@pytest.mark.parametrize(
     "text",
     [
         "t,1,5\n" + "".join(f"{k},{k + 1},{k % 3 + 20}\n" for k in range(1, 11)),
@@ -369,7 +289,7 @@ def test_first_edges_are_not_taken_for_a_header(text, tmp_path):
 
 def test_an_edge_is_not_taken_for_a_comment(tmp_path):
     (path := tmp_path / "graph.csv").write_text("#lab,bo\nann,#lab\nann,bo\n")
-    with pytest.raises(TopologyError, match=r"line 1: .*#lab,bo.*quotes"):
+    with pytest.raises(TopologyError, match=r"#lab,bo.*quotes"):
         load_topology(path)
     path.write_text('"#lab",bo\nann,#lab\n#ann,cy\nann,bo\n')
     assert len(load_topology(path).edges) == len(pd.read_csv(path, header=None)) - 1

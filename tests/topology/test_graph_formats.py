@@ -169,7 +169,7 @@ def test_what_numpy_and_pandas_write_of_a_matrix_is_read(n, tmp_path):
 
 
 def test_a_table_that_is_matrix_and_list_of_links_is_refused(tmp_path):
-    with pytest.raises(TopologyError, match="3 rows that are both; add a header"):
+    with pytest.raises(TopologyError, match=r"not both.*add the header"):
         read(tmp_path, "1 2 3\n2 1 4\n3 4 1\n")
     assert read(tmp_path, "0 1 2.5\n1 2 1\n2 0 3\n")[1] == "0-1:2.5 0-2:3 1-2:1"
 
@@ -196,45 +196,17 @@ def test_metis_and_adjacency_lists_are_read(tmp_path):
 # --- encodings of XML ---
 
 
-@pytest.mark.parametrize(
-    ("encoding", "name"),
-    [
-        ("shift_jis", "診療所①"),
-        ("gb2312", "诊所"),
-        ("gb2312", "診所"),  # not in that set, but programs write it
-        ("big5", "診所"),
-        ("euc-jp", "診療所"),
-        ("euc-kr", "진료소"),
-        ("windows-1252", "Café €"),
-        ("ISO-8859-1", "Café"),
-        ("windows-1251", "Клиника"),
-        ("utf-16", "診療所"),
-        ("UTF-8", "診療所"),
-    ],
-)
-def test_xml_is_read_by_its_declaration(encoding, name, tmp_path):
-    codec = {"shift_jis": "cp932", "gb2312": "gb18030"}.get(encoding, encoding)
-    data = XML.format(encoding, name).encode(codec)
-    assert read(tmp_path, data, "g.graphml") == (f"{name} b", f"{name}-b", "")
+@pytest.mark.parametrize("declared", ["UTF-8", "ISO-8859-1", "utf-7"])
+@pytest.mark.parametrize("codec", ["utf-8", "utf-8-sig", "utf-16"])
+def test_xml_is_unicode_whatever_it_declares(declared, codec, tmp_path):
+    data = XML.format(declared, "診療所").encode(codec)
+    assert read(tmp_path, data, "g.graphml") == ("診療所 b", "診療所-b", "")
 
 
-@pytest.mark.parametrize(
-    ("data", "message"),
-    [
-        (XML.format("x-none", "a").encode(), "a text encoding, got 'x-none'"),
-        (XML.format("rot13", "a").encode(), "a text encoding, got 'rot13'"),
-        (XML.format("utf-7", "a").encode(), "a text encoding, got 'utf-7'"),
-        (
-            XML.format("latin-1", "é").encode(),
-            "declares .* latin-1, but its text is UTF",
-        ),
-        (XML.format("shift_jis", "é").encode("latin-1"), "not valid shift_jis at byte"),
-        (XML.format("UTF-8", "é").encode("latin-1"), "not valid UTF-8 at byte"),
-    ],
-)
-def test_xml_in_another_encoding_than_declared_is_refused(data, message, tmp_path):
-    with pytest.raises(InputFileError, match=message):
-        read(tmp_path, data, "g.graphml")
+@pytest.mark.parametrize(("codec", "name"), [("latin-1", "é"), ("shift_jis", "診療所")])
+def test_xml_in_another_encoding_is_refused(codec, name, tmp_path):
+    with pytest.raises(InputFileError, match="save it as UTF-8"):
+        read(tmp_path, XML.format(codec, name).encode(codec), "g.graphml")
 
 
 def test_utf_16_declared_by_a_program_that_writes_utf_8_is_read(tmp_path):

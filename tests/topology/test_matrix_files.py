@@ -6,12 +6,7 @@ import pytest
 import scipy.sparse as sp
 
 from dfl_unlearn import load_topology
-from dfl_unlearn.errors import (
-    InputFileError,
-    InputTooLargeError,
-    InvalidTypeError,
-    UnsafeFormatError,
-)
+from dfl_unlearn.errors import InputFileError, InputTooLargeError, InvalidTypeError
 
 PATH = nx.to_numpy_array(nx.path_graph(3))
 EDGES = [[0, 1], [1, 2]]
@@ -36,7 +31,7 @@ def test_a_sparse_matrix_file_keeps_rows_and_columns_apart(tmp_path, form):
 def test_an_array_file_without_one_plain_matrix_is_refused(tmp_path):
     single, several = tmp_path / "g.npy", tmp_path / "g.npz"
     np.save(single, PATH.astype(object), allow_pickle=True)
-    with pytest.raises(UnsafeFormatError, match="holds Python objects"):
+    with pytest.raises(InputFileError, match="plain numbers"):
         load_topology(single)
     np.save(single, np.ones(3))
     with pytest.raises(InvalidTypeError, match="got 1 dimensions"):
@@ -59,7 +54,6 @@ TEXTS = {
     "one percent sign": ("g.mtx", f"%{MARKET}"),
     "a space after it": ("g.mtx", f"\n% {MARKET}"),
     "a description": ("g.net", '*Description "a b"\n*Vertices 3\n*Edges\n1 2\n2 3\n'),
-    "under another name": ("g.txt", "*Description x\n*Vertices 3\n*Edges\n1 2\n2 3\n"),
     "between edges": ("g.net", "*Vertices 3\n*Edges\n1 2\n*description x\n2 3\n"),
 }
 

@@ -366,8 +366,12 @@ BAD_GRAPHS = {
     ),
     "nan gml": ("g.gml", GML.format(1, 'weight "NAN"'), "positive and finite, got"),
     "negative gml": ("g.gml", GML.format(1, "weight -2"), "finite, got -2; correct"),
-    "nan edge list": ("g.txt", "0 1 nan\n", "edge 0.1: weight must be .* got nan"),
-    "text edge list": ("g.txt", "0 1 far\n", "edge 0.1: weight must be .* got 'far'"),
+    "nan edge list": ("g.txt", "0 1 nan\n", "line 1: .* weight as a number"),
+    "text edge list": (
+        "g.txt",
+        "0 1 far\n",
+        "line 1: .* got '0 1 far'; write the weight",
+    ),
     "words": ("g.txt", "0 1\n0 1 2 3\n", "line 2: must be 'u v'.* got '0 1 2 3'"),
     "control": ("g.txt", "a\x1b[31m b\n", "control characters, got 'a.x1b"),
     "direction": ("g.txt", "a\u202e b\n", "control characters, got 'a.u202e"),
@@ -484,7 +488,7 @@ def test_files_that_cannot_be_opened_are_named(tmp_path, write):
 def test_a_file_without_permission_is_named(write):
     path = write("0 1\n", "g.txt")
     path.chmod(0)
-    with pytest.raises(InputFileError, match="no permission"):
+    with pytest.raises(InputFileError, match="permission denied"):
         load_topology(path)
 
 
@@ -493,7 +497,7 @@ def test_a_file_without_permission_is_named(write):
     [
         (b"0 1\n0 \xff\n", "not valid UTF-8 at byte 6"),
         (b"\xef\xbb\xbf0 \xff\n", "not valid UTF-8 at byte 5"),
-        (b"0 1\x00\n", "NUL byte at byte 3"),
+        (b"0 1\x00\n", "NUL at character 3"),
     ],
 )
 def test_text_that_is_not_utf8_is_refused_with_its_place(write, data, message):
@@ -504,7 +508,7 @@ def test_text_that_is_not_utf8_is_refused_with_its_place(write, data, message):
 def test_a_file_above_the_limit_says_how_to_raise_it(write):
     path = write(graphml(range(40), [(i, i + 1) for i in range(39)]))
     with pytest.raises(
-        InputTooLargeError, match=r"MB; limit 0\.000977 MB \(raise with --max-graph"
+        InputTooLargeError, match=r"MB; limit 0\.00097\d* MB \(raise with --max-graph"
     ):
         load_topology(path, max_bytes=1024)
 

@@ -1,4 +1,4 @@
-"""A contact trace's time and peers are found in any column, or the file is refused."""
+"""A contact trace's time and peers come from its header, an option or their order."""
 
 import itertools
 
@@ -66,16 +66,46 @@ def test_a_further_column_is_passed_over_in_every_position(further, tmp_path):
         assert edges_by_round(write(tmp_path, names, rows)) == RIGHT
 
 
-@pytest.mark.parametrize("header", [(), ("x", "y", "z")])
-def test_without_known_names_the_content_decides(header, tmp_path):
-    for order in itertools.permutations(range(3)):
-        path = write(tmp_path, header, reordered(CONTACTS, order))
-        assert edges_by_round(path) == RIGHT
+def random_trace(seed):
+    """Contacts in some order; for most seeds, rounds have the numbers of peers."""
+    draws = np.random.default_rng(seed)
+    n, rounds, start = (
+        draws.integers(6, 20),
+        draws.integers(4, 30),
+        [0, 1, 500][seed % 3],
+    )
+    pairs = [(k, k + 1) for k in range(n - 1)]
+    pairs += [draws.choice(n, 2, replace=False) for _ in range(4 * n)]
+    rows = [(start + draws.integers(rounds), *pair) for pair in pairs]
+    rows = draws.permutation(rows).tolist()
+    if seed % 4 < 3:
+        rows.sort(key=lambda row: row[seed % 4])
+    times = sorted({row[0] for row in rows})
+    return rows, [{frozenset(x[1:]) for x in rows if x[0] == t} for t in times]
 
 
-def test_a_constant_weight_is_not_the_time(tmp_path):
-    rows = [(i, j, 1, 1000 + t) for t, i, j in CONTACTS * 2]
-    assert edges_by_round(write(tmp_path, (), rows, " ")) == RIGHT
+@pytest.mark.parametrize("seed", range(0, 200, 20))
+def test_the_content_never_selects_another_reading(seed, tmp_path):
+    for rows, right in map(random_trace, range(seed, seed + 20)):
+        assert edges_by_round(write(tmp_path, (), rows)) == right
+        time_last = reordered(rows, (1, 2, 0))
+        assert edges_by_round(write(tmp_path, ("u", "v", "day"), time_last)) == right
+        with pytest.raises(errors.TopologyError, match="columns="):
+            edges_by_round(write(tmp_path, (), time_last))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        reordered(CONTACTS, (1, 0, 2)),
+        [(i, j, 1, 1000 + t) for t, i, j in CONTACTS],
+        [(0, 1, 0), (2, 4, 1), (3, 0, 1), (2, 0, 2), (3, 0, 4), (1, 2, 4)],
+    ],
+    ids=["time between", "a weight before the time", "time last in a few rows"],
+)
+def test_a_time_in_another_column_is_refused(rows, tmp_path):
+    with pytest.raises(errors.TopologyError, match="columns="):
+        edges_by_round(write(tmp_path, (), rows))
 
 
 def test_a_comment_may_name_the_columns_but_prose_does_not(tmp_path):
@@ -106,9 +136,8 @@ def test_two_times_are_refused_and_the_named_option_decides(header, tmp_path):
     for order in ((0, 1, 2, 3), (2, 3, 0, 1), (2, 1, 3, 0)):
         names, *rows = reordered(table, order)
         path = write(tmp_path, names, rows)
-        with pytest.raises(errors.TopologyError, match="2 possible readings") as caught:
+        with pytest.raises(errors.TopologyError, match="columns="):
             load_contacts(path, window=1)
-        assert f"columns={columns}" in str(caught.value)
         assert edges_by_round(path, columns=columns) == RIGHT
         assert edges_by_round(path, columns=[*map(names.index, columns)]) == RIGHT
 
@@ -120,19 +149,8 @@ def test_a_weight_is_no_time(tmp_path):
     assert edges_by_round(path, columns=("weight", "src", "dst")) == RIGHT
 
 
-def test_the_usual_reading_is_kept_with_a_warning_if_another_fits(tmp_path):
-    rows = [(*contact, 50 - k) for k, contact in enumerate(CONTACTS)]
-    path = write(tmp_path, ("time", "i", "j", "round"), rows)
-    with pytest.warns(UserWarning, match=r"columns=\('round', 'i', 'j'\) is possible"):
-        assert edges_by_round(path) == RIGHT
-    # Any two of these columns could be the peers.
-    rows = [(k % 5, (k + 1) % 5, (k + 3) % 5) for k in range(15)]
-    with pytest.warns(UserWarning, match=r"read as columns=\(0, 1, 2\)"):
-        assert edges_by_round(write(tmp_path, (), rows))[0] == {frozenset((1, 3))}
-
-
 @pytest.mark.parametrize("seed", range(10))
-def test_clients_and_servers_keep_the_usual_reading(seed, tmp_path, recwarn):
+def test_clients_and_servers_keep_the_usual_reading(seed, tmp_path):
     draws = np.random.default_rng(seed)
     rows = [(t, i, 100 + (i + t) % 2) for t in range(6) for i in draws.choice(6, 4)]
     rows += [(6, i, server) for i in range(6) for server in (100, 101)]
@@ -144,8 +162,8 @@ def test_clients_and_servers_keep_the_usual_reading(seed, tmp_path, recwarn):
 @pytest.mark.parametrize(
     ("columns", "message"),
     [
-        (("when", "src", "dst"), "names among.*got 'when'"),
-        ((0, 1, 3), "from 0 to 2.*got 3"),
+        (("when", "src", "dst"), "names among.*got .'when'"),
+        ((0, 1, 3), "from 0 to 2.*got .0, 1, 3"),
         ((0, 1, 1), "three different"),
         (("round",), "three different"),
         ("round", "columns: must be"),

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from pyarrow import csv as arrow_csv
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.files.text_file import read_text
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.data.formats.column_names_and_types import EMPTY_ROWS, folded
 from dfl_unlearn.data.formats.csv_header import (
@@ -139,10 +139,9 @@ def _split_header(
     path: Path, columns: Sequence[str], where: str, *, numbered: bool, checked: bool
 ) -> tuple[str, Header]:
     """Return the text below the header, and the header."""
-    data = read_utf8(
+    text = read_text(
         path, where, max_bytes=LOAD_BYTES.most // 2, remedy="(save it as Parquet)"
     )
-    text = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n").decode()
     text = text if text.isascii() else unicodedata.normalize("NFC", text)
     marks: Sequence[str] = _SEPARATORS
     if stated := _SEP_LINE.match(text):

@@ -7,7 +7,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.array_file import read_arrays
-from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.files.text_file import read_text
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.errors import InvalidForgetSetError
 
@@ -19,8 +19,8 @@ def read_ids(file: str | Path) -> Any:
         return read_arrays(path, any_plain_type=True)["array"]
     where = validate.strip_control_chars(str(path))
     remedy = "(save the ids as .npy)"
-    text = read_utf8(path, where, max_bytes=LOAD_BYTES.most // 8, remedy=remedy)
-    return parse_ids(text.decode(), where)
+    text = read_text(path, where, max_bytes=LOAD_BYTES.most // 8, remedy=remedy)
+    return parse_ids(text, where)
 
 
 def parse_ids(text: str, where: str) -> list[str]:

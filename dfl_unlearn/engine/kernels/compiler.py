@@ -24,7 +24,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from dfl_unlearn._core.files.temp_folder import folders_for_executables
 from dfl_unlearn.data.formats.search_path_and_subsets import cache_folder
 from dfl_unlearn.errors import DependencyError
 
@@ -99,33 +98,30 @@ def compiler_version() -> str:
 @functools.cache
 def load_library(dtype: str) -> ctypes.CDLL:
     """Return the library for ``float32`` or ``float64``, built unless it is cached."""
-    content, tried = _BUILT[dtype].content if dtype in _BUILT else b"", []
+    content = _BUILT[dtype].content if dtype in _BUILT else b""
     if not content:
         command = [*_compiler_command(), *_flags(dtype)]
         kept = cache_folder() / "kernels" / _cache_key(command)
         content = _read_cached_library(kept)
-    for place in folders_for_executables():
-        try:
-            with tempfile.TemporaryDirectory(
-                prefix="dfl-", dir=place, ignore_cleanup_errors=True
-            ) as folder:
-                path = Path(folder, "compiled.so")
-                if content:
-                    path.write_bytes(content)
-                else:
-                    _compile_library(command, path)
-                    content = path.read_bytes()
-                    _write_cached_library(kept, content)
-                _BUILT[dtype] = BuiltLibrary(content, _machine())
-                return ctypes.CDLL(str(path))
-        except OSError as error:
-            cause = error.strerror or str(error).rpartition(": ")[2]
-            tried.append(f"{place}: {cause.lower()}")
-    raise DependencyError(
-        "kernel: 'compiled' needs a folder that has free space and allows execution, "
-        f"got {'; '.join(tried) or 'none'}; name one in the environment variable "
-        "TMPDIR, or use auto"
-    )
+    try:
+        with tempfile.TemporaryDirectory(
+            prefix="dfl-", ignore_cleanup_errors=True
+        ) as folder:
+            path = Path(folder, "compiled.so")
+            if content:
+                path.write_bytes(content)
+            else:
+                _compile_library(command, path)
+                content = path.read_bytes()
+                _write_cached_library(kept, content)
+            _BUILT[dtype] = BuiltLibrary(content, _machine())
+            return ctypes.CDLL(str(path))
+    except OSError as error:
+        raise DependencyError(
+            "kernel: 'compiled' needs a folder that has free space and allows "
+            f"execution, got {error}; name one in the environment "
+            "variable TMPDIR, or use auto"
+        ) from error
 
 
 @functools.cache

@@ -71,7 +71,6 @@ _INSIDE = "r"
 # Bytes of its longest path and two more digits:
 # r/session_2026-01-31_23-59-59_999999_4194304/sockets/plasma_store
 _BELOW = 67
-_SPACE = 100 * 10**6  # bytes for Ray's logs and spilled objects
 
 _open: list[RaySession] = []
 _lazy: list[tuple[ExitStack, int]] = []  # blocks that keep a session, and their CPUs
@@ -138,7 +137,7 @@ def _new_session(
     with _environment_context(address, allow_remote=allow_remote):
         home = None
         if address is None:
-            home = make_socket_folder("dfl-ray-", _BELOW, nbytes=_SPACE)
+            home = make_socket_folder("dfl-", _BELOW)
         atexit.register(_clean_up, home)  # in case the block is never exited
         try:
             if home is not None:

@@ -16,7 +16,6 @@ import multiprocessing
 import os
 import signal
 import sys
-import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -27,7 +26,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any, NamedTuple
 
 from dfl_unlearn._core import graceful_shutdown
-from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
+from dfl_unlearn._core.files.temp_folder import socket_path_fits
 from dfl_unlearn._core.progress import relay_progress
 from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import ResourceError
@@ -88,27 +87,11 @@ def start_fork_server() -> None:
 
 @functools.cache
 def _start_method() -> str:
-    """Return the multiprocessing start method for workers.
-
-    The fork server listens on a socket in the program's temporary directory, which is
-    created here at a sufficiently short path.
-    """
-    if sys.platform != "linux":
-        return "spawn"
-    before = tempfile.tempdir
-    try:
-        trial = make_socket_folder("pymp-", _LISTENER)
-        trial.rmdir()
-        tempfile.tempdir = str(trial.parent)
-        return (
-            "forkserver"
-            if socket_path_fits(util.get_temp_dir(), _LISTENER)
-            else "spawn"
-        )
-    except ResourceError:
-        return "spawn"
-    finally:
-        tempfile.tempdir = before
+    """Return the multiprocessing start method; the fork server needs a socket."""
+    can_fork = sys.platform == "linux" and socket_path_fits(
+        util.get_temp_dir(), _LISTENER
+    )
+    return "forkserver" if can_fork else "spawn"
 
 
 def run_in_processes(

@@ -6,6 +6,7 @@ summary over seeds and is shown with its certificate's status. A result without 
 guarantee never looks like a certified one.
 """
 
+import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,7 +14,6 @@ from typing import Any
 
 import dfl_unlearn
 from dfl_unlearn._core import html as h
-from dfl_unlearn._core.files.config_file import format_toml_value, to_toml
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
@@ -177,20 +177,13 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
         if plan.get(key) is not None
     }
     name = plan["name"]
-    lines = [
-        *to_toml({**plan["base"], "name": name, "sweep": asked}).splitlines(),
-        "",
-        "[sweep.axes]",  # written by hand to preserve their order
-        *(
-            f"{format_toml_value(axis)} = {format_toml_value(v)}"
-            for axis, v in plan["axes"].items()
-        ),
-    ]
-    command = f"dfl-unlearn sweep {name}.toml --name {name}"
+    # JSON keeps the order of the axes, whereas TOML puts lists of tables last.
+    tables = {**plan["base"], "name": name, "sweep": {**asked, "axes": plan["axes"]}}
+    command = f"dfl-unlearn sweep {name}.json --name {name}"
     return h.collapsible(
         "Full configuration, and how to run it again",
-        h.tag("p", f"Save this as {name}.toml, then: ", h.tag("code", command)),
-        h.text_block("\n".join(lines)),
+        h.tag("p", f"Save this as {name}.json, then: ", h.tag("code", command)),
+        h.text_block(json.dumps(tables, indent=2, ensure_ascii=False)),
     )
 
 

@@ -19,7 +19,7 @@ def read_metis(text: str, where: str) -> EdgeArrays:
     while lines and not lines[-1].strip():
         lines.pop()
     rows = [line.split() for line in lines]
-    links = parse_metis(rows, where)
+    links = _parse_metis(rows, where)
     if links is None:
         raise InputFileError(
             f"{where}: must be a METIS file: a line with the numbers of vertices and "
@@ -29,7 +29,7 @@ def read_metis(text: str, where: str) -> EdgeArrays:
     return links
 
 
-def parse_metis(rows: list[list[str]], where: str) -> EdgeArrays | None:
+def _parse_metis(rows: list[list[str]], where: str) -> EdgeArrays | None:
     """Parse the rows of a METIS file, or return None if they are inconsistent."""
     head = rows[0] if rows else []
     if not 2 <= len(head) <= 4 or not all(is_count(word) for word in head):

@@ -4,13 +4,11 @@ A nonzero entry (i, j) is an edge from i to j, and a symmetric matrix is an undi
 graph. Entries other than one are kept as edge weights.
 """
 
-import itertools
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 from scipy.sparse import coo_array, csc_array, csr_array, issparse
 
 from dfl_unlearn._core import validate
@@ -21,12 +19,10 @@ from dfl_unlearn.errors import (
     InputFileError,
     InvalidArgumentError,
     InvalidTypeError,
-    TopologyError,
 )
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
 from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
-from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
-from dfl_unlearn.topology.rounding import sums_to_one
+from dfl_unlearn.topology.readers.text_table import TextTable
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 Matrix: TypeAlias = Any  # a NumPy array or a SciPy sparse array or matrix
@@ -99,117 +95,46 @@ def read_array_file(path: Path, where: str, max_bytes: int) -> EdgeArrays:
     return edges_from_matrix(matrix, where)
 
 
-def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
+def try_parse_matrix(table: TextTable) -> EdgeArrays | None:
     """Parse a table as an adjacency matrix, with optional names; None if not one."""
-    width, height = len(table.columns), len(table.lines)
-    if width == height <= 3 and (weights := _small_mixing_matrix(table)) is not None:
-        return edges_from_matrix(weights, where)
-    if width < 3 or height not in (width, width + 1):
+    cells, (height, width) = table.cells, table.cells.shape
+    if height not in (width, width + 1) or width < 2:
         return None
-    if table.separator == BLANKS and table.widths[1:].min() < width:
-        return None  # a space-separated table has no empty cells
-    top = [column[0] for column in table.columns]
-    side = table.columns[0][1:]
-    cells = [column[1:] for column in table.columns]
+    top, side = list(cells[0]), list(cells[1:, 0])
     above = top[1:] if top[-1] else top[:-1]  # R leaves out the corner
-    framed = not is_number(top[0]) and _are_distinct_names(side)
-    if height == width and framed and set(side) == set(above):
-        place = {name: k for k, name in enumerate(above, start=1)}
-        names, cells = side, [cells[place[name]] for name in side]
-    elif (
-        height == width
-        and not top[0]
-        and _are_distinct_names(side)
-        and _are_distinct_names(above)
-    ):
-        _reject_mismatched_names(table, side, above, where)
-        return None
+    is_framed = height == width > 2 and not is_number(top[0])
+    if is_framed and sorted(set(side)) == sorted(above):
+        names, cells = side, cells[1:, [1 + above.index(name) for name in side]]
+    elif is_framed and not top[0] and not any(map(is_number, side)):
+        row = next((k for k, name in enumerate(side, 1) if name not in above), 0)
+        needed = "a row of a matrix with the same row and column names"
+        table.reject(row, needed, "make them equal, or name columns source and target")
     elif height == width:
-        if table.separator == BLANKS and table.widths[0] < width:
-            return None
-        names, cells = [str(k) for k in range(width)], table.columns
-    elif len(set(top)) == width:
-        names = top
+        names = [str(k) for k in range(width)]
+    elif width > 2 and len(set(top)) == width:
+        names, cells = top, cells[1:]
     else:
         return None
-    check_limit(DENSE_PEERS, len(cells), where)
-    values = _parse_numeric_cells(cells, comma=table.separator in ";\t")
-    if values is None:
+    check_limit(DENSE_PEERS, len(cells), table.where)
+    values = table.numbers(cells)
+    values[cells == "True"], values[cells == "False"] = 1.0, 0.0
+    # Empty cells are zeros, unless the file writes some of its zeros.
+    diagonal = np.eye(len(cells), dtype=bool)
+    if table.separator is not None:
+        values[(cells == "") & (diagonal | values[~diagonal].all())] = 0.0
+    if np.isnan(values).any():
         return None
-    is_unlike_matrix = values.diagonal().any() and not np.array_equal(values, values.T)
-    if height > width and is_unlike_matrix and _rows_are_distinct_edges(table):
-        return None
-    if width == 3 and len(cells) == 3 and (values[:, 2] > 0).all():
-        if height == width and np.array_equal(values, values.T):
-            raise TopologyError(
-                f"{where}: must be a matrix or an edge list, got 3 rows that are "
-                "both; add a header such as source,target,weight, or names around "
-                "the matrix"
-            )
-        return None
-    return edges_from_matrix(values, where, names)
-
-
-def _rows_are_distinct_edges(table: TextTable) -> bool:
-    """Return whether each row, even the first, begins with its own pair of integers."""
-    pairs = set(map(frozenset, zip(*table.columns[:2], strict=True)))
-    return len(table.columns) <= 4 and len(table.lines) == sum(
-        len(pair) == 2 and all(map(is_count, pair)) for pair in pairs
-    )
-
-
-def _small_mixing_matrix(table: TextTable) -> NDArray[np.float64] | None:
-    """Return a stochastic matrix whose fractions an edge list would take for names."""
-    values = _parse_numeric_cells(table.columns, comma=table.separator in ";\t")
-    if values is None or not ((values >= 0) & (values <= 1)).all():
-        return None
-    stochastic = any(sums_to_one(csr_array(values), axis) for axis in (0, 1))
-    return values if stochastic and (values[:, :2] % 1).any() else None
-
-
-def _are_distinct_names(texts: list[str]) -> bool:
-    """Return whether the strings are non-empty and distinct."""
-    return all(texts) and len(set(texts)) == len(texts)
-
-
-def _reject_mismatched_names(
-    table: TextTable, side: list[str], above: list[str], where: str
-) -> None:
-    """Reject a matrix whose row and column names differ; ignore other tables."""
-    cells = [column[1:] for column in table.columns[1:]]
-    if _parse_numeric_cells(cells, comma=table.separator in ";\t") is None:
-        return
-    one, two = next(
-        pair for pair in zip(side, above, strict=True) if len(set(pair)) > 1
-    )
-    reject_line(
-        where,
-        table.lines[1 + side.index(one)],
-        "a row of a matrix with the same row and column names",
-        f"{one} for {two}",
-        "make them equal, or name the columns of an edge list source and target",
-    )
-
-
-def _parse_numeric_cells(
-    columns: list[list[str]], *, comma: bool
-) -> NDArray[np.float64] | None:
-    """Parse numeric cells; empty ones are zeros unless explicit zeros also occur."""
-    texts = set(itertools.chain.from_iterable(columns))
-    values = {"True": 1.0, "False": 0.0}
-    for text in texts - {"", *values}:
-        try:
-            values[text] = float(text.replace(",", ".") if comma else text)
-        except ValueError:
+    # A few rows of whole numbers may be an edge list too.
+    is_symmetric = np.array_equal(values, values.T)
+    if height > width and width < 5 and values.diagonal().any() and not is_symmetric:
+        pairs = {frozenset(x) for x in table.cells[:, :2] if all(map(is_count, x))}
+        if sum(len(pair) == 2 for pair in pairs) == height:
             return None
-    if "" in texts:
-        others = [
-            text
-            for i, column in enumerate(columns)
-            for j, text in enumerate(column)
-            if i != j
-        ]
-        if "" in others and any(values.get(text) == 0.0 for text in others):
-            return None
-        values[""] = 0.0
-    return np.array([[values[text] for text in column] for column in columns]).T
+    is_mixing_matrix = values.max() <= 1 and (values[:, :2] % 1).any()
+    has_weights = width == len(cells) == 3 and values[:, 2].all()
+    if (width == 2 or has_weights) and not (is_mixing_matrix and height == width):
+        if height == 3 and is_symmetric:
+            remedy = "add the header source,target,weight, or names around the matrix"
+            table.reject(0, "a matrix or an edge list, not both", remedy)
+        return None
+    return edges_from_matrix(values, table.where, names)

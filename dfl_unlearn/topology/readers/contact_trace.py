@@ -1,222 +1,167 @@
-"""Recognition and parsing of contact traces, with ``time i j`` on each line.
+"""Reader for contact traces.
 
-Such a file looks like a weighted edge list. It differs in that the second and third
-columns hold the same names, never twice in one line, and pairs of them recur.
+The columns are those that the caller states, or that a header names, or ``time i j``.
+The content never selects a column. Where it contradicts them, the file is refused.
 """
 
-import itertools
 import re
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, warn_ambiguous_input
-from dfl_unlearn.topology.readers.node_name_order import could_be_edge, is_number
-from dfl_unlearn.topology.readers.text_table import TextTable, reject_line
-from dfl_unlearn.topology.readers.trace_columns import (
-    DATE,
-    FEWEST_LINES,
-    LEAST_OVERLAP,
-    Reading,
-    choose_reading,
-    is_time,
-    overlap,
-    peer_names,
-    stated_reading,
-    time_names,
+from dfl_unlearn.errors import InvalidArgumentError, TopologyError
+from dfl_unlearn.topology.readers.edge_list import HEAD, TAIL
+from dfl_unlearn.topology.readers.text_table import (
+    MONTH_NAMED,
+    MOST_TITLES,
+    YEAR_FIRST,
+    TextTable,
+    columns_named,
 )
 
-NEEDED = "a contact, 'time i j'"
-
-_TIME = re.compile(r"t|ts|time(?:stamp|step|s)?|date(?:time)?|seconds?|step")
-_GROUPED = re.compile(r"[1-9]\d{0,2}(?:([.,])\d{3})+")
-_MOST_HEADERS = 5
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class Contacts:
-    """The lines of a contact trace, and which of its columns hold what."""
-
-    table: TextTable
-    time: int
-    ends: tuple[int, int]
-
-    def links(self, where: str) -> EdgeArrays:
-        """Return one edge for each line."""
-        table = self.table
-        for k in (self.time, *self.ends):
-            if "" in table.columns[k]:
-                self._reject(where, table.columns[k].index(""), "fill the empty field")
-        words = list(itertools.chain(*(table.columns[end] for end in self.ends)))
-        place = {name: k for k, name in enumerate(dict.fromkeys(words))}
-        tails, heads = np.array([place[word] for word in words]).reshape(2, -1)
-        return EdgeArrays(
-            names=list(place), tails=tails, heads=heads, lines=table.lines
-        )
-
-    def times(self, where: str) -> NDArray[np.float64]:
-        """Return the time of each line; ISO 8601 dates are converted to seconds."""
-        import pandas as pd
-
-        texts = pd.Series(self.table.columns[self.time])
-        if DATE.match(texts[0]):
-            dates = pd.to_datetime(texts, format="ISO8601", utc=True, errors="coerce")
-            found = (dates - dates.min()).dt.total_seconds()
-        else:
-            grouped = _GROUPED.fullmatch(texts.iloc[-1])
-            if grouped and (grouped[1] == "," or self.table.separator == ";"):
-                remedy = "write times without thousands separators or three decimals"
-                self._reject(where, len(texts) - 1, remedy)
-            found = pd.to_numeric(texts.str.replace(",", "."), errors="coerce")
-        times: NDArray[np.float64] = found.to_numpy(np.float64)
-        if not np.isfinite(times).all():
-            row = int(np.argmin(np.isfinite(times)))
-            self._reject(where, row, "write all times as numbers or as ISO 8601 dates")
-        return times
-
-    def check_is_title(
-        self, row: list[str], line: int, where: str, *, above_header: bool
-    ) -> None:
-        """Reject a line without a time that names a peer; warn if it may name two."""
-        peers = set(itertools.chain(*(self.table.columns[end] for end in self.ends)))
-        text = " ".join(row)
-        fields = [row[k] for k in (self.time, *self.ends) if k < len(row)]
-        if not above_header and not peers.isdisjoint(filter(None, fields)):
-            remedy = "write its time as a number or an ISO 8601 date, or delete it"
-            reject_line(where, line, NEEDED, text, remedy)
-        if could_be_edge([row[end] for end in self.ends if end < len(row)], peers):
-            warn_ambiguous_input(
-                f"{where}: line {line}: left out {validate.safe_repr(text)}, which has "
-                "no time; if it names the columns, call one of them time"
-            )
-
-    def _reject(self, where: str, row: int, remedy: str) -> None:
-        line = " ".join(self.table.row(row))
-        reject_line(where, self.table.lines[row], NEEDED, line, remedy)
+_NEEDED = "a contact, 'time i j'"
+_STATE = "give the time and the two peers with columns=(time, i, j)"
+_SHARED = 0.25  # least share of names that two columns of peers have in common
+_TIME = (
+    r"(.* )?(ts|(unix|date)?time(stamp|step|slot)?s?|date|seconds?|step|rounds?|epoch"
+    r"|tick|slot|frame|period|iteration|snapshot|minute|hour|day|week|month|year"
+    r"|created)( .*)?"
+)
+_OTHER = r"|id|index|row|unnamed 0|(.* )?(weight|duration|rating|distance|rssi|bytes).*"
+_A_TIME = re.compile(rf"[+-]?[\d.,]+([eE][+-]?\d+)?|({YEAR_FIRST}|{MONTH_NAMED}).*")
 
 
 def contact_columns(
-    table: TextTable, where: str, columns: Sequence[int | str] | None = None
-) -> Contacts:
-    """Find the columns of a file that is known to be a contact trace.
+    table: TextTable, columns: Sequence[int | str] | None
+) -> tuple[TextTable, list[int]]:
+    """Return the rows of contacts, and the columns of the time and the two peers."""
+    validate.of_type((tuple, list, type(None)), columns=columns)
+    width = table.cells.shape[1]
+    if width < 3:
+        raise TopologyError(
+            f"{table.where}: line 1: must be {_NEEDED}, got fewer than three columns; "
+            "read a file without times with load_topology"
+        )
+    table, names = _split_off_header(table, columns or ())
+    if columns is not None:
+        named = [names.index(x) if x in names else x for x in columns]
+        found = [k for k in named if type(k) is int and 0 <= k < width]
+        if len(named) != 3 or len(set(found)) != 3:
+            raise InvalidArgumentError(
+                f"columns: must be three different numbers from 0 to {width - 1}, or "
+                f"names among {validate.safe_repr(names)}, got "
+                f"{validate.safe_repr(columns)}; {_STATE}"
+            )
+        return table, found
+    found = _columns_by_name(names, table.where) if names else [0, 1, 2]
+    if len(columns_named(f"{TAIL}|{HEAD}", names)) != 2:
+        _check_peer_columns(table, *found)
+    return table, found
 
-    ``columns`` states the time and the peers; otherwise see ``trace_columns``.
-    """
-    if len(table.columns) < 3:
-        first = (table.lines[0], " ".join(table.row(0))) if table.columns else (1, "")
-        remedy = "read a file without times with load_topology"
-        reject_line(where, first[0], NEEDED, first[1], remedy)
-    most = min(_MOST_HEADERS, len(table.lines) - 1)
-    top = next((k for k in range(most) if any(map(is_time, table.row(k)))), most)
-    body = table.skip_rows(top)
-    titles = [table.row(k) for k in range(top)]
-    headers = [k for k, row in enumerate(titles) if _is_header(row, body, columns)]
-    # A title such as "Contacts by day" may mention a time, but names no peers.
-    headers.sort(key=lambda k: (len(peer_names(titles[k])) < 2, -k))
-    header = titles[headers[0]] if headers else _header_in_comment(table)
-    if columns is None:
-        reading = choose_reading(body, header, _usual_reading(header, body), where)
+
+def contact_times(table: TextTable, column: int) -> NDArray[np.float64]:
+    """Return the time of each row; dates are converted to seconds."""
+    import pandas as pd
+
+    texts = pd.Series(table.cells[:, column])
+    if texts.str.match(YEAR_FIRST).any():
+        dates = pd.to_datetime(texts, format="ISO8601", utc=True, errors="coerce")
+        times = (dates - dates.min()).dt.total_seconds()
+    elif (named := texts.str.fullmatch(rf"{MONTH_NAMED}[\d :]*(?:[AP]M)?")).any():
+        dates = pd.to_datetime(texts.where(named), format="mixed", errors="coerce")
+        times = (dates - dates.min()).dt.total_seconds()
     else:
-        reading = stated_reading(columns, header, len(table.columns))
-    contacts = Contacts(table=body, time=reading.time, ends=(reading.i, reading.j))
-    for k, row in enumerate(titles):
-        if k not in headers:
-            above_header = k < max(headers, default=0)
-            line = int(table.lines[k])
-            contacts.check_is_title(row, line, where, above_header=above_header)
-    return contacts
+        mark = "[.,]" if table.separator == ";" else ","
+        is_grouped = texts.str.fullmatch(rf"[1-9]\d{{0,2}}(?:{mark}\d{{3}})+")
+        if is_grouped.any() and is_grouped.equals(texts.str.contains(mark)):
+            remedy = "write times without thousands separators or three decimals"
+            table.refuse(is_grouped.to_numpy(), _NEEDED, remedy)
+        times = table.numbers(texts.str.replace(",", ".").to_numpy())
+    seconds = np.asarray(times, dtype=np.float64)
+    remedy = f"write all times as numbers or as ISO 8601 dates, or {_STATE}"
+    table.refuse(~np.isfinite(seconds), _NEEDED, remedy)
+    return seconds
 
 
-def _is_header(
-    row: list[str], body: TextTable, stated: Sequence[int | str] | None
-) -> bool:
-    """Return whether a line without a time names the columns."""
-    if _named_time_column(row, body) is not None:
-        return True
-    if len(row) < 3:
-        return False
-    if any(any(map(is_time, body.columns[k])) for k in time_names(row)):
-        return True
-    is_stated = isinstance(stated, tuple | list) and any(x in row for x in stated)
-    is_named = is_stated or len(peer_names(row)) >= 2
-    return is_named and set(filter(None, row)).isdisjoint(
-        itertools.chain(*body.columns)
-    )
+def _split_off_header(
+    table: TextTable, stated: Sequence[int | str]
+) -> tuple[TextTable, list[str]]:
+    """Return the rows below titles and header, and the columns' names, if any."""
+    top = table.cells[:MOST_TITLES].tolist()
+    is_full = [sum(map(bool, row)) > 2 for row in top]
+    has_time = [any(map(_A_TIME.fullmatch, row)) for row in top]
+    counts = Counter(table.cells.flat)  # a peer may be called T, but then it recurs
+    scores = []
+    for row, full, timed in zip(top, is_full, has_time, strict=True):
+        known = [row[k] for k in columns_named(f"t|{_TIME}|{TAIL}|{HEAD}", row)]
+        known += [name for name in stated if name in row]
+        may_be_header = full and not timed
+        scores.append(sum(counts[name] == 1 for name in known) * may_be_header)
+    header = int(np.argmax(scores)) if any(scores) else -1
+    contacts = (k for k in range(header + 1, len(top)) if is_full[k] and has_time[k])
+    first = next(contacts, header + 1)
+    names = top[header] if header >= 0 else []
+    for comment in table.comments:  # as in "# src dst time"
+        words = re.findall(r"[^\s,;#%]+", comment)
+        has_ends = columns_named(TAIL, words) and columns_named(HEAD, words)
+        if header < 0 and has_ends and len(words) == len(top[0]):
+            names = words
+    return table.below(first, header), names
 
 
-def _header_in_comment(table: TextTable) -> list[str]:
-    """Return the names in a comment such as ``# src dst time``; none for prose."""
-    for comment in reversed(table.comments):
-        names = re.findall(r"[^\s,;#%]+", comment)
-        fits = len(names) == len(table.columns)
-        if fits and time_names(names) and len(peer_names(names)) == 2:
-            return names
-    return []
+def _columns_by_name(names: list[str], where: str) -> list[int]:
+    """Return the columns of the time and the peers; unknown names fill the gaps."""
+    others = columns_named(_OTHER, names)
+    times = [k for k in columns_named(_TIME, names) if k not in others]
+    times = times or columns_named("t", names)
+    ends = columns_named(f"{TAIL}|{HEAD}", names)
+    unknown = [k for k in range(len(names)) if k not in (*times, *ends, *others)]
+    if len(ends) == 2:
+        times = times or unknown
+    elif times == [0] and {*ends} <= {1, 2} <= {*ends, *unknown}:
+        ends = [1, 2]
+    else:
+        ends = sorted(ends + unknown)
+    if len(times) != 1 or len(ends) != 2:
+        raise TopologyError(
+            f"{where}: must have one column of times and two of peers, got the columns "
+            f"{validate.safe_repr(names)}; {_STATE}"
+        )
+    return times + ends
 
 
-def _usual_reading(header: list[str], body: TextTable) -> Reading:
-    """Return the reading of the first three columns alone.
+def _check_peer_columns(table: TextTable, time: int, i: int, j: int) -> None:
+    """Refuse a trace whose supposed time looks more like a peer than one peer does."""
+    stated = _peer_likeness(table, i, j)
+    time_last = _peer_likeness(table, time, i)
+    # In a few rows any numbers look like peers, and only their order is a sign.
+    is_short = len(table.cells) < 10
+    ends_in_order = is_short and _is_sorted(table, j) and not _is_sorted(table, time)
+    if time_last > _SHARED and (time_last > stated or ends_in_order):
+        other = j
+    elif _peer_likeness(table, time, j) > stated + _SHARED:
+        other = i
+    else:
+        return
+    needed = f"a contact with its time in column {time}"
+    table.reject(0, needed, f"column {other} may be the time, so {_STATE}")
 
-    The time is the one that the header calls so. Otherwise it is the first, unless the
-    lines clearly are ``i j time``.
+
+def _peer_likeness(table: TextTable, a: int, b: int) -> float:
+    """Return how much two columns look like peers, from 0 to 1.
+
+    Columns of peers have the same names, but not in the same row. The likeness is the
+    share of names that both have, or 0 if rows match about as often as by chance.
     """
-    time = _named_time_column(header, body)
-    if time is None:
-        numeric = any(map(is_time, body.columns[0]))
-        time = 0 if numeric and not _holds_contacts(body, 2, 0, 1) else 2
-    return Reading(time, *(k for k in range(3) if k != time))
+    one, two = Counter(table.cells[:, a]), Counter(table.cells[:, b])
+    chance = sum(one[name] * two[name] for name in one) / len(table.cells)
+    matches = (table.cells[:, a] == table.cells[:, b]).sum()
+    share = len(one.keys() & two.keys()) / len(one.keys() | two.keys())
+    return share if matches <= chance / 4 else 0.0
 
 
-def recognize_contacts(table: TextTable) -> Contacts | None:
-    """Return the contacts of a supposed edge list whose first column is a time."""
-    if len(table.columns) < 3 or len(table.lines) < FEWEST_LINES or table.extras:
-        return None
-    first = table.row(0)
-    if _named_time_column(first, table) == 0 and is_time(table.columns[0][1]):
-        table = table.skip_rows(1)
-        if any(map(is_number, first[1:3])) and not _holds_contacts(table, 0, 1, 2):
-            return None  # an edge list that begins with a vertex such as t
-        if any(map(str.strip, itertools.chain(*table.columns[3:]))):
-            return None  # an edge list whose named columns may include a weight
-    elif not is_time(table.columns[0][0]) or not _holds_contacts(table, 0, 1, 2):
-        return None
-    return Contacts(table=table, time=0, ends=(1, 2))
-
-
-def count_contacts(links: EdgeArrays, *, directed: bool = False) -> EdgeArrays:
-    """Merge all contacts of a pair into one edge, whose weight is their number."""
-    pairs = np.stack([links.tails, links.heads], axis=1)
-    pairs, first, counts = np.unique(
-        pairs if directed else np.sort(pairs, axis=1),
-        axis=0,
-        return_index=True,
-        return_counts=True,
-    )
-    weights = [{"weight": float(count)} for count in counts]
-    return replace(links.select_edges(first), attributes=weights, directed=directed)
-
-
-def _named_time_column(row: list[str], body: TextTable) -> int | None:
-    """Return the column that a line calls a time; a contact's peer may be named so."""
-    for k, field in enumerate(row[:3]):
-        if not _TIME.fullmatch(re.sub(r"[\W_]+", "", field.lower())):
-            continue
-        fields = itertools.chain(*body.columns[:3])
-        if any(map(is_time, body.columns[k])) or set(row[:3]).isdisjoint(fields):
-            return k
-    return None
-
-
-def _holds_contacts(table: TextTable, time: int, i: int, j: int) -> bool:
-    """Return whether columns i and j are more likely than ``time`` to hold peers."""
-    first, second = table.columns[i], table.columns[j]
-    ones, others, times = set(first), set(second), set(table.columns[time])
-    if overlap(ones, others) <= max(LEAST_OVERLAP, overlap(times, ones | others)):
-        return False
-    # Among edges with small integer weights, some weight equals its edge's target.
-    same = sum(a == b for a, b in zip(first, second, strict=True))
-    pairs = len(set(zip(first, second, strict=True)))
-    return same <= 0.002 * len(first) and pairs <= 0.9 * len(first)
+def _is_sorted(table: TextTable, column: int) -> bool:
+    return bool((np.diff(table.numbers(table.cells[:, column])) >= 0).all())

@@ -1,343 +1,196 @@
-"""Reader for edge lists, with ``u v`` or ``u v weight`` on each line.
+"""Reader for edge lists and matrices in text files.
 
-NetworkX, KONECT, SNAP, Gephi, pandas, R and spreadsheets each write their own variant,
-with comments, column names or counts above the edges, attributes in braces, or each
-edge in both directions. Lines that are clearly not edges are skipped with a warning,
-and ambiguous lines are rejected.
+Without column names, a file must be ``u v``, ``u v weight`` or a square matrix. A file
+that could be something else is refused, and a first line ``source target`` settles it.
 """
 
-import ast
-import itertools
 import re
-import warnings
-from contextlib import suppress
+from collections import Counter
 from dataclasses import replace
-from typing import Any
 
+import networkx as nx
 import numpy as np
-from numpy.typing import NDArray
 
-from dfl_unlearn.errors import TopologyError
-from dfl_unlearn.topology.readers import node_name_order
-from dfl_unlearn.topology.readers.adjacency_list import parse_metis
+from dfl_unlearn.errors import InputFileError, TopologyError
 from dfl_unlearn.topology.readers.adjacency_matrix import try_parse_matrix
-from dfl_unlearn.topology.readers.contact_trace import (
-    count_contacts,
-    recognize_contacts,
-)
 from dfl_unlearn.topology.readers.edge_arrays import (
-    Attributes,
     EdgeArrays,
-    try_parse_float,
+    edges_from_networkx,
     warn_ambiguous_input,
 )
-from dfl_unlearn.topology.readers.edge_list_header import (
-    NEEDED,
-    EdgeColumns,
-    data_rows_and_column_roles,
-    drop_single_count_lines,
-    drop_size_line,
+from dfl_unlearn.topology.readers.node_name_order import (
+    is_count,
+    is_number,
+    renumber_in_natural_order,
 )
 from dfl_unlearn.topology.readers.text_table import (
-    BLANKS,
+    MOST_TITLES,
     TextTable,
-    reject_line,
-    split_rows_and_columns,
+    columns_named,
+    find_separator,
+    read_table,
+    without_comments,
 )
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
-_TAGS = {"e", "v", "edge", "link", "arc", "node", "vertex"}
-_WEIGHT = re.compile(r"\{'weight': ([0-9]+\.[0-9]+(?:e[+-][0-9]+)?)\}")
-_NUMPY = re.compile(r"np\.(?:float|int|uint|str_|bool_?)[0-9]*\(([^()]*)\)")
+_NODE = "( ?(node|vertex|peer|id|name|label|person|user|agent|device))"
+TAIL = (
+    "(source|src|from|tail|start|sender|caller|origin|ego|von|quelle|origen|origine)"
+    f"{_NODE}*|{_NODE}+ ?[1ai]{_NODE}*|u|i"
+)
+HEAD = (
+    "(target|tgt|to|dst|dest|destination|head|end|receiver|recipient|callee|alter|nach"
+    f"|ziel|destino){_NODE}*|{_NODE}+ ?[2bj]{_NODE}*|v|j"
+)
+_WEIGHT = "weights?|w|value|count|strength|gewicht|poids|peso"
+# Pieces of other notations, such as 0 -> 1, 0: 1 2, (0, 1) and 0 1#comment.
+_NOTATION = re.compile(
+    r"[-=<>~|\u2010-\u2015\u2190-\u21ff]+|.*[:,;]|[(\[][^)\]]*|\d+ ?#.*"
+)
+_NEEDED = "'u v' or 'u v weight'"
+_NAME_THEM = "if all lines are edges, add the first line 'source target weight'"
 
 
 def read_edge_list(text: str, where: str, *, order: str, arcs: bool) -> EdgeArrays:
     """Parse an edge list, or an adjacency matrix in text form.
 
     ``order="file"`` sorts names naturally and reads ``1.0`` as 1. ``order="name"``
-    keeps names verbatim and reads a first line ``4 5`` as an edge.
+    keeps names verbatim, and reads every line as an edge.
     """
-    table = split_rows_and_columns(text, where)
-    if not len(table.lines):
-        return EdgeArrays(names=[], tails=_empty_indices(), heads=_empty_indices())
-    if (contacts := recognize_contacts(table)) and not try_parse_matrix(table, where):
-        warn_ambiguous_input(
-            f"{where}: read as a contact trace, 'time i j', with all times merged into "
-            "one graph; load_contacts(path, window=...) gives the changing network. If "
-            "it is an edge list, add the first line 'source target weight'"
-        )
-        links = renumber_in_natural_order(
-            contacts.links(where), where, comma=table.separator in ";\t"
-        )
-        links = count_contacts(links, directed=arcs)
-        check_graph_size(links.n, len(links.tails), source=where)
-        return links
-    table, columns = data_rows_and_column_roles(table, where)
-    if not columns.named:
-        table = drop_single_count_lines(table, where)
-        for read in (try_parse_matrix, _try_parse_metis) if order == "file" else ():
-            if (found := read(table, where)) is not None:
-                return found
-    kind = re.match(r"%\s*(sym|asym|bip)\b", " ".join(table.comments[:1]))
-    _check_rows_are_edges(table, columns, where, timed=kind is not None)
-    links = _table_to_edges(table, columns, where)
-    node_name_order.reject_other_edge_notations(links, where)
-    if not columns.named and order == "file":
-        links = drop_size_line(links, table, where)
-        _reject_adjacency_list(links, table, where)
-        _reject_tagged_lines(table, where)
-    check_graph_size(links.n, len(links.tails), source=where)
-    if order == "file":
-        links = renumber_in_natural_order(links, where, comma=table.separator in ";\t")
-    if kind is not None and kind[1] == "bip":
+    konect = re.match(r"%\s*(sym|asym|bip)\b", text)
+    if konect and konect[1] == "bip":
         raise TopologyError(
             f"{where}: must have one set of vertices, got a bipartite graph, whose "
             "two sides are numbered separately; give each side its own names"
         )
-    kinds = set() if columns.kind is None else set(table.columns[columns.kind])
-    directed = {k.lower() for k in kinds} == {"directed"} or (
-        kind is not None and kind[1] == "asym"
-    )
-    return _infer_directedness(links, where, arcs=arcs or directed)
-
-
-# --- rows -------------------------------------------------------------------------
-
-
-def _check_rows_are_edges(
-    table: TextTable, columns: EdgeColumns, where: str, *, timed: bool
-) -> None:
-    """Reject rows that are not edges; KONECT may add a timestamp column."""
-    if not columns.named:
-        bad = np.flatnonzero((table.widths < 2) | (table.widths > (4 if timed else 3)))
-        if bad.size:
-            row = int(bad[0])
-            hint = "name the columns source, target and weight in the first line"
-            if table.separator == BLANKS:
-                hint = "separate names with spaces, save adjacency lists as .adjlist"
-            reject_line(where, table.lines[row], NEEDED, " ".join(table.row(row)), hint)
-        if table.separator == "\t" and len(table.columns) == 2:
-            _reject_mixed_separators(table, where)
-    ends = table.columns[columns.tail], table.columns[columns.head]
-    for column in ends:
-        if "" in column:
-            row = column.index("")
-            reject_line(
-                where,
-                table.lines[row],
-                "an edge with two ends",
-                " ".join(table.row(row)),
-                "fill in the missing end or delete the line",
-            )
-
-
-def _reject_mixed_separators(table: TextTable, where: str) -> None:
-    """Reject ``a<tab>b 2``, which may mean the vertex ``b 2`` or the weight 2."""
-    tails, heads = table.columns
-    words = [head.split() for head in heads]
-    if all(len(w) == 2 and node_name_order.is_number(w[1]) for w in words) and not any(
-        " " in tail for tail in tails
-    ):
-        reject_line(
-            where,
-            table.lines[0],
-            NEEDED,
-            " ".join(table.row(0)),
-            "separate all columns by tabs, or name them in a first line",
-        )
-
-
-def _table_to_edges(table: TextTable, columns: EdgeColumns, where: str) -> EdgeArrays:
-    ends = columns.tail, columns.head
-    size = len(table.lines)
-    if table.numbers is not None:
-        values, codes = np.unique(table.numbers[:, ends].T, return_inverse=True)
-        names = list(map(str, values.tolist()))
-        codes = codes.reshape(-1)
+    body = without_comments(text).strip()
+    if not body or body.endswith("}"):
+        links = _edges_with_dictionaries(body, where)
+    elif not (table := read_table(text, where)).cells.size:
+        links = edges_from_networkx(nx.Graph())
+    elif (header := _find_header(table)) is not None:
+        links = _named_edges(table.below(header + 1, header), list(table.cells[header]))
     else:
-        words = list(itertools.chain(*(table.columns[end] for end in ends)))
-        place = {name: k for k, name in enumerate(dict.fromkeys(words))}
-        names = list(place)
-        codes = np.fromiter(map(place.__getitem__, words), np.int64, count=2 * size)
-    return EdgeArrays(
-        names=names,
-        tails=codes[:size],
-        heads=codes[size:],
-        attributes=_parse_edge_attributes(table, columns, where),
-        lines=table.lines,
-    )
-
-
-def _parse_edge_attributes(
-    table: TextTable, columns: EdgeColumns, where: str
-) -> list[Attributes] | None:
-    k = columns.weight
-    texts = table.columns[k] if k is not None and k < len(table.columns) else None
-    if texts is None and all(text == "{}" for text in table.extras.values()):
-        return None
-    comma = table.separator in ";\t"
-    if texts is None:
-        found: list[Attributes] = [{} for _ in table.lines]
-    else:
-        if comma and any("," in t for t in texts) and any("." in t for t in texts):
-            row = next(i for i, text in enumerate(texts) if "." in text)
-            reject_line(
-                where,
-                table.lines[row],
-                "a weight with a decimal comma as in other lines",
-                texts[row],
-                "write all weights in the same way",
-            )
-        found = _parse_weights(texts, comma=comma)
-    known: dict[str, Attributes] = {}
-    for row, text in table.extras.items():
-        if text not in known:
-            known[text] = _parse_attribute_dict(text, int(table.lines[row]), where)
-        found[row] = {**found[row], **known[text]}
-    return found
-
-
-def _parse_weights(texts: list[str], *, comma: bool) -> list[Attributes]:
-    """Return edge attributes from a weight column, which may have empty cells."""
-    letters = "".join(texts)
-    if letters.isascii() and "_" not in letters:
-        with suppress(ValueError):
-            return [{"weight": weight} for weight in map(float, texts)]
-    return [{"weight": try_parse_float(t, comma=comma)} if t else {} for t in texts]
-
-
-def _parse_attribute_dict(text: str, line: int, where: str) -> Attributes:
-    """Parse the attribute dictionary (Python or JSON) that follows an edge."""
-    if weight := _WEIGHT.fullmatch(text):
-        return {"weight": float(weight[1])}
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            found: Any = ast.literal_eval(_NUMPY.sub(r"\1", text[:10_000]))
-    except (
-        TypeError,
-        ValueError,
-        SyntaxError,
-        SyntaxWarning,
-        RecursionError,
-        MemoryError,
-    ):
-        found = None
-    simple = isinstance(found, dict) and all(
-        isinstance(key, str) and isinstance(value, str | int | float | bool)
-        for key, value in found.items()
-    )
-    if not simple:
-        reject_line(
-            where,
-            line,
-            "an edge with attributes as in {'weight': 2.5}",
-            text,
-            "leave out other attributes: networkx.write_edgelist(..., data=False)",
-        )
-    return dict(found)
-
-
-# --- the file as a whole ----------------------------------------------------------
-
-
-def _try_parse_metis(table: TextTable, where: str) -> EdgeArrays | None:
-    """Parse the table as a METIS file if it is one; reject it if it is ambiguous."""
-    first = table.row(0)
-    if table.separator != BLANKS or not first[0].isdigit() or table.extras:
-        return None
-    if first[0] != str(len(table.lines) - 1) or len(first) < 2:
-        return None
-    found = parse_metis([table.row(k) for k in range(len(table.lines))], where)
-    if found is None or len(table.lines) < 4:
-        return None
-    if table.widths.min() >= 2 and table.widths.max() <= 3:
-        reject_line(
-            where,
-            table.lines[0],
-            "the beginning of a METIS file or of an edge list",
-            " ".join(first),
-            "it can be both: save a METIS file as .graph, or delete this line",
-        )
-    warn_ambiguous_input(
-        f"{where}: read as a METIS file: each line has a vertex's neighbours"
-    )
-    return found
-
-
-def _reject_tagged_lines(table: TextTable, where: str) -> None:
-    """Reject lines that begin with a type tag, such as ``e 1 2``."""
-    if table.columns[0][0].lower() not in _TAGS:
-        return
-    tags = {text.lower() for text in set(table.columns[0])}
-    numbered = len(table.columns) == 3 and all(
-        map(node_name_order.is_number, table.columns[1])
-    )
-    if numbered and tags <= _TAGS:
-        reject_line(
-            where,
-            table.lines[0],
-            NEEDED,
-            " ".join(table.row(0)),
-            "remove the lines that are not edges, and the first word of the others",
-        )
-
-
-def _reject_adjacency_list(links: EdgeArrays, table: TextTable, where: str) -> None:
-    """Reject three columns that could be a vertex and its two neighbours."""
-    if len(table.columns) != 3 or len(links.tails) != links.n or links.n < 3:
-        return
-    others = table.columns[2][-links.n :]
-    place = {name: k for k, name in enumerate(links.names)}
-    if len(np.unique(links.tails)) < links.n or not set(others) <= set(place):
-        return
-    third = np.array([place[name] for name in others], dtype=np.int64)
-    one = np.concatenate([links.tails, links.tails])
-    two = np.concatenate([links.heads, third])
-    if np.array_equal(np.sort(one * links.n + two), np.sort(two * links.n + one)):
-        reject_line(
-            where,
-            table.lines[0],
-            "an edge and its weight, or a vertex and its neighbours",
-            " ".join(table.row(0)),
-            "it can be both: save adjacency lists as .adjlist, or name the columns "
-            "in a first line: source target weight",
-        )
-
-
-def renumber_in_natural_order(
-    links: EdgeArrays, where: str, *, comma: bool
-) -> EdgeArrays:
-    """Renumber the vertices in the natural order of their names."""
-    written = [
-        node_name_order.normalize_decimal_comma(str(name), comma=comma)
-        for name in links.names
-    ]
-    peers = node_name_order.canonical_names(list(dict.fromkeys(written)), where)
-    place = {peer: k for k, peer in enumerate(dict.fromkeys(peers.values()))}
-    codes = np.array([place[peers[name]] for name in written], dtype=np.int64)
-    return replace(
-        links, names=list(place), tails=codes[links.tails], heads=codes[links.heads]
-    )
-
-
-def _infer_directedness(links: EdgeArrays, where: str, *, arcs: bool) -> EdgeArrays:
-    """Decide if the list is directed; an arc and its reverse later form one edge."""
-    keys = links.tails * links.n + links.heads
-    reverse = links.heads * links.n + links.tails
-    distinct = np.sort(keys)
-    both = (
-        not arcs
-        and bool((links.tails != links.heads).any())
-        and bool((np.diff(distinct) > 0).all())
-        and np.array_equal(distinct, np.sort(reverse))
-    )
-    if both:
+        widths = (table.cells[:MOST_TITLES] != "").sum(axis=1)
+        titles = int(np.argmax(widths > 1))
+        table = table if is_count(table.cells[0, 0]) else table.below(titles)
+        if order == "file" and (matrix := try_parse_matrix(table)) is not None:
+            return matrix
+        if konect:  # its fourth column is a time
+            table = replace(table, cells=table.cells[:, :3])
+        links = _plain_edges(table, strict=order == "file")
+    check_graph_size(links.n, len(links.tails), source=where)
+    if order == "file":
+        links = renumber_in_natural_order(links, where)
+    arcs = arcs or links.directed or bool(konect and konect[1] == "asym")
+    keys = np.sort(links.tails * links.n + links.heads)
+    has_reverses = np.array_equal(keys, np.unique(links.heads * links.n + links.tails))
+    both_ways = has_reverses and not arcs and bool((links.tails != links.heads).any())
+    if both_ways:
         warn_ambiguous_input(
             f"{where}: read as undirected: each edge is given in both directions"
         )
-    return replace(links, directed=arcs or both)
+    return replace(links, directed=arcs or both_ways)
 
 
-def _empty_indices() -> NDArray[np.int64]:
-    return np.empty(0, dtype=np.int64)
+def _edges_with_dictionaries(text: str, where: str) -> EdgeArrays:
+    """Parse ``u v {'weight': 2.5}``, the default of ``networkx.write_edgelist``."""
+    text = re.sub(r"np\.\w+\(([^()]*)\)", r"\1", text)  # np.float64(2.5)
+    lines = list(filter(str.strip, text.split("\n")))
+    separator = find_separator([line.partition("{")[0] for line in lines])
+    try:
+        graph = nx.parse_edgelist(lines, None, separator, nx.MultiDiGraph)
+        is_complete = graph.number_of_edges() == len(lines)  # it skips short lines
+    except (TypeError, ValueError):
+        is_complete = False
+    if not is_complete:
+        raise InputFileError(
+            f"{where}: must have two names and attributes as in {{'weight': 2.5}} on "
+            "each line; write it with networkx.write_weighted_edgelist"
+        )
+    return replace(edges_from_networkx(graph), directed=False, vertices=None)
+
+
+def _find_header(table: TextTable) -> int | None:
+    """Return the row that names both ends, unless peers have these names."""
+    for k, row in enumerate(table.cells[:MOST_TITLES]):
+        ends = [columns_named(end, row)[:1] for end in (TAIL, HEAD)]
+        if all(ends) and not (k and any(map(is_number, row))):
+            counts = Counter(table.cells[:, ends].flat)
+            if all(counts[name] == 1 for name in row[ends].flat):
+                return k
+    return None
+
+
+def _named_edges(table: TextTable, names: list[str]) -> EdgeArrays:
+    width = max(k + 1 for k, name in enumerate(names) if name)
+    is_wider = (table.cells[:, width:] != "").any(axis=1)
+    table.refuse(is_wider, f"{width} columns as the header has", "name all columns")
+    links = table.edges(columns_named(TAIL, names)[0], columns_named(HEAD, names)[0])
+    kinds = table.cells[:, columns_named("type", names)[:1]]  # as Gephi writes
+    directed = {kind.lower() for kind in kinds.flat} == {"directed"}
+    links = _with_weights(links, table, columns_named(_WEIGHT, names))
+    return replace(links, directed=directed)
+
+
+def _plain_edges(table: TextTable, *, strict: bool) -> EdgeArrays:
+    later_ends = set(table.cells[1:, :2].flat)
+    if later_ends and all(map(is_number, later_ends)):
+        is_header = not any(map(is_number, table.cells[0]))  # with unknown names
+        table = table.below(int(is_header))
+    is_wrong = (table.cells[:, 1:] == "").all(axis=1)
+    is_wrong |= (table.cells[:, 3:] != "").any(axis=1)
+    remedy = "use one separator, name the columns, or use the format's own extension"
+    table.refuse(is_wrong, _NEEDED, remedy)
+    links = table.edges(0, 1)
+    names = set(map(str, links.names))
+    strange = [x for x in names if _NOTATION.fullmatch(x)]
+    strange += [x for x in names if " #" in x and x.partition(" #")[0] in names]
+    remedy = "use one separator, and remove punctuation and comments around the names"
+    table.refuse(table.rows_with(strange), _NEEDED, remedy)
+    if strict:
+        _reject_other_layouts(table, links)
+    return _with_weights(links, table, [2] if table.cells.shape[1] > 2 else [])
+
+
+def _reject_other_layouts(table: TextTable, links: EdgeArrays) -> None:
+    """Refuse a first line of counts, lists of neighbours and contact traces."""
+    cells, first = table.cells, list(filter(None, table.cells[0]))
+    if len(first) == 2 and all(map(is_count, first)):
+        vertices, edges = map(int, first)
+        used = len(np.union1d(links.tails[1:], links.heads[1:]))
+        counts_rows = len(cells) - 1 in (edges, 2 * edges)
+        if vertices >= used > 1 and (counts_rows or used == vertices <= edges):
+            needed = "an edge, not the numbers of vertices and edges"
+            table.reject(0, needed, f"delete it; {_NAME_THEM}")
+    if cells.shape[1] == 2:
+        return
+    if set(cells[:, 0]) <= {"e", "v", "edge", "node"} and is_number(first[1]):
+        table.reject(0, _NEEDED, f"remove each line's first word; {_NAME_THEM}")
+    if len(cells) == links.n > 2:
+        arcs = {(u, x) for u, *neighbours in cells for x in neighbours}
+        if arcs == {arc[::-1] for arc in arcs}:
+            table.reject(0, _NEEDED, f"save neighbours as .adjlist; {_NAME_THEM}")
+    # In a trace, the last two columns hold the peers, and pairs of them recur.
+    times, ones, others = (set(column) for column in cells.T[:3])
+    shared = len(ones & others) / len(ones | others)
+    rival = len(times & (ones | others)) / len(times | ones | others)
+    recurs = len(set(zip(*cells.T[1:], strict=True))) <= 0.9 * len(cells)
+    differ = (cells[:, 1] == cells[:, 2]).mean() <= 0.002
+    if len(cells) >= 10 and shared > max(0.25, rival) and recurs and differ:
+        table.reject(0, _NEEDED, f"read a trace with load_contacts; {_NAME_THEM}")
+
+
+def _with_weights(links: EdgeArrays, table: TextTable, named: list[int]) -> EdgeArrays:
+    """Return the edges with the weights in the first of the named columns, if any."""
+    if not named:
+        return links
+    texts = table.cells[:, named[0]]
+    if table.separator != "," and any("," in text for text in texts):
+        has_point = np.array(["." in text for text in texts])
+        table.refuse(has_point, "a weight with a decimal comma", "write all in one way")
+    weights = table.numbers(texts)
+    is_text = np.isnan(weights) & (texts != "")
+    table.refuse(is_text, _NEEDED, "write the weight as a number")
+    pairs = zip(texts, weights.tolist(), strict=True)
+    return replace(links, attributes=[{"weight": x} if t else {} for t, x in pairs])

@@ -17,7 +17,7 @@ from typing import Any
 import networkx as nx
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.text_file import read_bytes, to_utf8
+from dfl_unlearn._core.files.text_file import decode, read_bytes
 from dfl_unlearn._core.peer_names import as_label, to_single_line
 from dfl_unlearn.errors import (
     InputFileError,
@@ -42,14 +42,6 @@ MAX_BYTES = 256 * 2**20
 
 _CODE = {".gpickle", ".joblib", ".pickle", ".pkl", ".pt", ".pth"}
 _ARRAYS = (".npy", ".npz")
-# Signatures of other formats in a file with an edge-list extension.
-_BEGINNINGS = (
-    (re.compile(r"\s*<[\s\S]{0,2000}?\bgraphml\b"), ".graphml"),
-    (re.compile(r"\s*<[\s\S]{0,2000}?\bgexf\b"), ".gexf"),
-    (re.compile(r"\s*(?:(?:Creator|Version|#)[^\n]*\n\s*)*graph\s*\["), ".gml"),
-    (re.compile(r"\s*\*(?:vertices|network|description)\b", re.IGNORECASE), ".net"),
-    (re.compile(r"%%MatrixMarket\b", re.IGNORECASE), ".mtx"),
-)
 
 
 def read_graph(
@@ -70,10 +62,9 @@ def read_graph(
         path: GraphML (``.graphml``), GML (``.gml``), GEXF (``.gexf``), Pajek
             (``.net``), METIS (``.graph``), Matrix Market (``.mtx``), an adjacency list
             (``.adjlist``), or a text file (``.edges``, ``.edgelist``, ``.txt``,
-            ``.csv``, ``.tsv``, ``.dat``) with ``u v [weight]`` on each line, an
-            adjacency matrix, or a contact trace, whose times are merged. Each may be
-            compressed with gzip (``.gz``). A matrix may also be a ``.npy`` file, or
-            an ``.npz`` file of NumPy or SciPy.
+            ``.csv``, ``.tsv``, ``.dat``) with ``u v [weight]`` on each line, or an
+            adjacency matrix. Each may be compressed with gzip (``.gz``). A matrix may
+            also be a ``.npy`` file, or an ``.npz`` file of NumPy or SciPy.
         mixing: The mixing rule that will be applied. For ``user``, self-loops are
             self-weights, and a matrix is W: entry (i, j) is the arc j -> i.
         directed: Keep the directions of a directed file. An edge list is read as
@@ -123,9 +114,9 @@ def read_graph(
         links = read_array_file(path, where, max_bytes)
     else:
         data = read_file(path, where, max_bytes)
-        # Other rules read a text with this comment as an edge list, whose arcs would
-        # give the transpose of W.
-        if mixing == "user" and re.match(rb"(?i)\W*%\s*MatrixMarket", data[:99]):
+        # Read as an edge list, its arcs would give the transpose of W.
+        banner = rb"%\s*MatrixMarket" if mixing == "user" else b"%%MatrixMarket"
+        if re.match(rb"(?i)\W*" + banner, data[:99]):
             kind = ".mtx"
         links = _read_by_format(
             kind, data, where, order=order, arcs=directed or make_undirected
@@ -172,7 +163,7 @@ def read_file(path: Path, where: str, max_bytes: int) -> bytes:
 
 def decode_text(data: bytes, where: str) -> str:
     """Decode a text file, and unify equivalent spellings of its characters."""
-    text = to_utf8(data, where).decode()
+    text = decode(data, where)
     return text if text.isascii() else unicodedata.normalize("NFC", text)
 
 
@@ -181,15 +172,11 @@ def _read_by_format(
 ) -> EdgeArrays:
     if kind in _READERS:
         return _READERS[kind](data, where)
-    text = decode_text(data, where)
-    for beginning, other in _BEGINNINGS:
-        if beginning.match(text):
-            return _READERS[other](data, where)
-    return read_edge_list(text, where, order=order, arcs=arcs)
+    return read_edge_list(decode_text(data, where), where, order=order, arcs=arcs)
 
 
 def _as_bytes_reader(read: Callable[[str, str], Any]) -> Callable[[bytes, str], Any]:
-    return lambda data, where: read(to_utf8(data, where).decode(), where)
+    return lambda data, where: read(decode(data, where), where)
 
 
 _TEXTS = (".csv", ".dat", ".edgelist", ".edges", ".tsv", ".txt")

@@ -1,12 +1,11 @@
 """Readers for untrusted GraphML and GEXF files.
 
-The file is decoded here, by its byte order mark or XML declaration, so that the safety
-scan and NetworkX see the same text. Entity expansion and external references are
-rejected before NetworkX parses the file. Defects that NetworkX repairs silently, such
-as an undeclared endpoint or a NaN weight, are errors.
+The file is decoded like any other text, whatever it declares, so that the safety scan
+and NetworkX see the same text. Entity expansion and external references are rejected
+before NetworkX parses the file. Defects that NetworkX repairs silently, such as an
+undeclared endpoint or a NaN weight, are errors.
 """
 
-import codecs
 import io
 import re
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from xml.parsers import expat
 import networkx as nx
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.text_file import detect_bom, to_utf8
+from dfl_unlearn._core.files.text_file import decode
 from dfl_unlearn.errors import (
     InputFileError,
     InputTooLargeError,
@@ -34,73 +33,7 @@ from dfl_unlearn.topology.simple_graph import check_graph_size
 MAX_ELEMENTS = 20_000_000
 MAX_DEPTH = 32
 
-_DECLARED = re.compile(
-    rb"\s*<\?xml[^>]*?\bencoding\s*=\s*[\"']([A-Za-z][\w.:-]*)[\"'][^>]*\?>"
-)
-_DECLARATION = re.compile(r"\s*<\?xml\s[^>]*\?>")
-_SINGLE_BYTE = re.compile(r"ascii|cp\d+|iso8859-\d+|koi8-\w+|mac-\w+|tis-620|hp-roman8")
-_MANY_BYTES = re.compile(
-    r"shift_jis\w*|euc_\w+|iso2022_\w+|gb\w+|hz|big5\w*|cp9\d\d|johab"
-)
-# Supersets that programs commonly write under the name of an older encoding.
-_WIDER = {
-    "shift_jis": "cp932",
-    "gb2312": "gb18030",
-    "gbk": "gb18030",
-    "euc_kr": "cp949",
-    "big5": "cp950",
-    "iso8859-1": "cp1252",
-}
-
-
-def reencode_xml_as_utf8(data: bytes, where: str) -> bytes:
-    """Re-encode an XML document as UTF-8 and strip its declaration."""
-    declared = None if detect_bom(data) else _DECLARED.match(data)
-    name = declared[1].decode().lower() if declared else "utf-8"
-    # A declaration that is readable as ASCII is not in UTF-16, whatever it says.
-    if re.fullmatch(r"utf-?(8|16|32)([-_]?[lb]e)?|us-ascii|unicode", name):
-        text = to_utf8(data, where).decode()
-    else:
-        text = _decode_declared_encoding(data, name, where)
-    return _DECLARATION.sub("", text, count=1).lstrip().encode()
-
-
-def _decode_declared_encoding(data: bytes, name: str, where: str) -> str:
-    try:
-        codec = codecs.lookup(name).name
-    except LookupError:
-        codec = ""
-    single = _SINGLE_BYTE.fullmatch(codec)
-    if not single and not _MANY_BYTES.fullmatch(codec):
-        raise InputFileError(
-            f"{where}: must declare a text encoding, got {validate.safe_repr(name)}; "
-            "save it as UTF-8"
-        )
-    if single and not data.isascii():
-        try:
-            data.decode()
-        except UnicodeDecodeError:
-            pass
-        else:
-            raise InputFileError(
-                f"{where}: declares the encoding {name}, but its text is UTF-8; "
-                "correct the first line to encoding='UTF-8'"
-            )
-    for choice in (codec, _WIDER.get(codec, codec)):
-        try:
-            text = data.decode(choice)
-        except UnicodeDecodeError as error:
-            place = error.start
-        else:
-            if not re.search(r"[\x80-\x9f]", text):
-                return text
-            place = 0
-    if place == 0:
-        return text
-    raise InputFileError(
-        f"{where}: not valid {name} at byte {place}, though it declares this encoding; "
-        "save it as UTF-8"
-    )
+_DECLARATION = re.compile(r"\A\s*(?:<\?xml\s[^>]*>\s*)?")
 
 
 def read_graphml(data: bytes, where: str) -> nx.Graph:
@@ -133,7 +66,7 @@ def _read_any_gexf_version(file: io.BytesIO) -> nx.Graph:
 def _read_xml_graph(
     data: bytes, where: str, kind: str, read: Callable[[io.BytesIO], nx.Graph]
 ) -> nx.Graph:
-    text = reencode_xml_as_utf8(data, where)
+    text = _DECLARATION.sub("", decode(data, where)).encode()
     scan = _XmlValidator(where, kind)
     scan.scan(text)
     try:

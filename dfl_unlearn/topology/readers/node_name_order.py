@@ -2,7 +2,7 @@
 
 import re
 import unicodedata
-from collections.abc import Collection, Sequence
+from dataclasses import replace
 from decimal import Decimal
 
 import numpy as np
@@ -17,14 +17,6 @@ _WHOLE = re.compile(r"[+-]?[0-9]+")
 _PLAIN = re.compile(r"0|[1-9][0-9]{0,17}")
 _MISSING = {"nan", "na", "n/a", "null", "none", "<na>", "nat", "inf", "-inf"}
 _COUNTED = {"nodes", "vertices", "edges", "links", "arcs", "total", "sum", "n", "m"}
-# Tokens of other notations: arrows and separators, or a name ending in a colon.
-_MARKS = re.compile(r"[-=<>~:|\u2010-\u2015\u2190-\u21ff]+|[^:]*:")
-
-
-def normalize_decimal_comma(name: str, *, comma: bool) -> str:
-    """Replace a number's decimal comma by a point; leave other strings unchanged."""
-    pointed = name.replace(",", ".") if comma and name.count(",") == 1 else name
-    return pointed if pointed is not name and is_number(pointed) else name
 
 
 def is_number(text: str) -> bool:
@@ -37,31 +29,18 @@ def is_count(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) < 12
 
 
-def could_be_edge(ends: Sequence[str], vertices: Collection[str]) -> bool:
-    """Return whether two fields are distinct names, and numbers if all vertices are."""
-    if not all(ends) or len(set(ends)) < 2:
-        return False
-    return all(map(is_number, ends)) or not all(map(is_number, vertices))
+def renumber_in_natural_order(links: EdgeArrays, where: str) -> EdgeArrays:
+    """Renumber the vertices in the natural order of their names."""
+    written = [re.sub(r"^(\d+),(\d+)$", r"\1.\2", str(x).strip()) for x in links.names]
+    peers = _canonical_names(list(dict.fromkeys(written)), where)
+    place = {peer: k for k, peer in enumerate(dict.fromkeys(peers.values()))}
+    codes = np.array([place[peers[name]] for name in written], dtype=np.int64)
+    return replace(
+        links, names=list(place), tails=codes[links.tails], heads=codes[links.heads]
+    )
 
 
-def reject_other_edge_notations(links: EdgeArrays, where: str) -> None:
-    """Reject names that indicate another notation: 0 -> 1, 0: 1 2, (0 1)."""
-    for k, name in enumerate(map(str, links.names)):
-        if name.isalnum():
-            continue
-        pairs = (("(", ")"), ("[", "]"))
-        whole = all(name.count(one) == name.count(two) for one, two in pairs)
-        if (whole and not _MARKS.fullmatch(name)) or not name.isprintable():
-            continue
-        link = int(np.flatnonzero((links.tails == k) | (links.heads == k))[0])
-        raise TopologyError(
-            f"{links.format_location(where, link)}: must be 'u v' or 'u v weight', got "
-            f"the name {validate.safe_repr(name)}; remove punctuation around and "
-            "between names, and save adjacency lists as .adjlist"
-        )
-
-
-def canonical_names(names: list[str], where: str) -> dict[str, str]:
+def _canonical_names(names: list[str], where: str) -> dict[str, str]:
     """Map each name to its canonical peer name, in natural order.
 
     Integers written as ``1.0`` or ``1e0`` become those integers. Other names are kept

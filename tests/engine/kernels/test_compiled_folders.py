@@ -1,4 +1,4 @@
-"""The compiled kernel finds a folder for its library, or names what is in the way."""
+"""The compiled kernel names what keeps its library from being built or loaded."""
 
 import ctypes
 import errno
@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 from networks import needs_a_compiler
 
-from dfl_unlearn._core.files import temp_folder
 from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import DependencyError
 
@@ -24,14 +23,10 @@ def small_source(tmp_path, monkeypatch, no_memory_of_compilers):
 
 
 @pytest.fixture
-def places(tmp_path, monkeypatch):
-    """The only folders that are looked at: for temporary files, the cache, here."""
-    found = [tmp_path / name for name in ("tmp", "cache", "here")]
-    for place in found:
-        place.mkdir()
-    monkeypatch.setattr(temp_folder, "temporary_folders", lambda: iter(found[:1]))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(found[1]))
-    monkeypatch.chdir(found[2])
+def place(tmp_path, monkeypatch):
+    """The folder for temporary files."""
+    (found := tmp_path / "tmp").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(found))
     return found
 
 
@@ -48,30 +43,19 @@ def forbid_programs(monkeypatch, *places):
 
 
 @needs_a_compiler
-@pytest.mark.parametrize("forbidden", [0, 1, 2])
-def test_the_next_folder_is_taken_where_one_forbids_programs(
-    places, monkeypatch, forbidden
-):
-    forbid_programs(monkeypatch, *places[:forbidden])
-    assert compiler.load_library("float64").room() == 7
-    assert [list(place.iterdir()) for place in places] == [[], [], []]
-
-
-@needs_a_compiler
-def test_where_all_forbid_programs_the_cause_is_named(places, monkeypatch):
-    forbid_programs(monkeypatch, *places)
+def test_where_programs_are_forbidden_the_cause_is_named(place, monkeypatch):
+    forbid_programs(monkeypatch, place)
     with pytest.raises(DependencyError) as error:
         compiler.load_library("float64")
     message = str(error.value)
-    assert f"{places[0]}: failed to map segment from shared object" in message
+    assert str(place) in message
+    assert "failed to map segment from shared object" in message
     assert "name one in the environment variable TMPDIR, or use auto" in message
-    assert [list(place.iterdir()) for place in places] == [[], [], []]
+    assert list(place.iterdir()) == []
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
-def test_a_compiler_that_has_no_space_is_given_another_folder(
-    places, monkeypatch, number
-):
+def test_a_compiler_that_has_no_space_says_so(place, monkeypatch, number):
     asked = []
 
     def told(command, **surroundings):
@@ -83,18 +67,9 @@ def test_a_compiler_that_has_no_space_is_given_another_folder(
 
     monkeypatch.setattr(compiler, "_run_compiler", told)
     monkeypatch.setattr(compiler, "_compiler_command", lambda: ["cc"])
-    with pytest.raises(DependencyError, match=f"here: {os.strerror(number).lower()}"):
+    with pytest.raises(DependencyError, match=os.strerror(number)):
         compiler.load_library("float64")
-    assert [os.path.dirname(folder) for folder in asked] == [str(p) for p in places]
-
-
-@needs_a_compiler
-def test_without_a_home_other_folders_are_enough(places, monkeypatch):
-    for name in ("XDG_CACHE_HOME", "HOME"):
-        monkeypatch.delenv(name)
-    monkeypatch.setattr("pwd.getpwuid", lambda _: (_ for _ in ()).throw(KeyError()))
-    forbid_programs(monkeypatch, places[0])
-    assert compiler.load_library("float32")
+    assert [os.path.dirname(folder) for folder in asked] == [str(place)]
 
 
 @pytest.mark.parametrize(

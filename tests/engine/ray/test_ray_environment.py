@@ -7,13 +7,11 @@ import os
 import stat
 import subprocess
 import sys
-from contextlib import contextmanager
 from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from dfl_unlearn._core.files import temp_folder
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import InsecureRayError, ResourceError
 
@@ -144,67 +142,18 @@ def test_a_ray_that_does_not_start_is_no_bug_and_leaves_nothing(asked, monkeypat
         assert not psutil.pid_exists(process.pid)
 
 
-@pytest.mark.parametrize("letters", [40, 100, 180])
-def test_a_long_folder_for_temporary_files_is_left_for_a_short_one(
-    asked, monkeypatch, tmp_path, letters
-):
-    long = tmp_path / ("é" * (letters // 2))
-    long.mkdir()
-    monkeypatch.setenv("TMPDIR", str(long))
-    monkeypatch.setattr("tempfile.tempdir", None)
+def test_the_folder_of_ray_is_private_and_fits_its_sockets(asked):
     start()
     ((arguments, _, private),) = asked
     longest = "/session_2026-01-31_23-59-59_999999_4194304/sockets/plasma_store"
     assert len(os.fsencode(arguments["_temp_dir"] + longest)) <= 107
     assert private == 0o700
     assert not os.path.exists(os.path.dirname(arguments["_temp_dir"]))
-    assert list(long.iterdir()) == []
 
 
-def test_without_any_folder_for_sockets_all_that_were_tried_are_named(
-    asked, monkeypatch, tmp_path
-):
-    long = tmp_path / ("x" * 100)
-    long.mkdir()
-    monkeypatch.setattr(
-        "dfl_unlearn._core.files.temp_folder.temporary_folders",
-        lambda: iter([long, tmp_path / "no"]),
-    )
-    message = start()
-    assert asked == []
-    assert message.startswith("TMPDIR: must be a writable folder with a short path")
-    assert "x (af_unix path too long)" in message
-    assert "no (no such file or directory)" in message
-
-
-def test_a_full_folder_is_left_for_one_with_space(monkeypatch, tmp_path):
-    places = [tmp_path / "A", tmp_path / "B"]
-    for place in places:
-        place.mkdir()
-    monkeypatch.setattr(temp_folder, "temporary_folders", lambda: iter(places))
-    monkeypatch.setattr(
-        "shutil.disk_usage",
-        lambda path: SimpleNamespace(free=0 if path.parent == places[0] else 10**9),
-    )
-    found = temp_folder.make_socket_folder("a-", 3, nbytes=10**6)
-    assert found.parent == places[1]
-    assert list(places[0].iterdir()) == []
-
-
-@contextmanager
-def temporary_files_in(folder, monkeypatch):
-    folder.mkdir()
-    with monkeypatch.context() as patch:
-        patch.setenv("TMPDIR", str(folder))
-        patch.setattr("tempfile.tempdir", None)
-        yield
-
-
-@pytest.mark.ray
-def test_ray_starts_beside_a_long_folder_and_leaves_nothing(monkeypatch, tmp_path):
-    with temporary_files_in(tmp_path / ("y" * 90), monkeypatch), ray_session(1) as one:
-        node = one.ray._private.worker._global_node
-        private = os.path.dirname(node.get_temp_dir_path())
-        assert stat.S_IMODE(os.stat(private).st_mode) == 0o700
-        assert one.ray.get(one.ray.remote(lambda: 7).remote()) == 7
-    assert not os.path.exists(private)
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS always uses /tmp")
+def test_a_long_folder_for_temporary_files_is_named(asked, monkeypatch, tmp_path):
+    (long := tmp_path / ("é" * 20)).mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(long))
+    assert start().startswith("TMPDIR: must be a folder with a short path")
+    assert asked == list(long.iterdir()) == []

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from sweep_base import tiny
 
-from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment.sweeps import Sweep, process_pool, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -41,7 +40,7 @@ def test_a_program_from_a_pipe_has_workers_also_beside_a_long_folder(
         capture_output=True,
         text=True,
     )
-    assert answer.stdout.split() == ["forkserver"], answer.stderr[-2000:]
+    assert answer.stdout.split() == ["spawn"], answer.stderr[-2000:]
     assert statuses(tmp_path / "s") == ["done", "done"]
     assert list(long.iterdir()) == []
 
@@ -71,10 +70,7 @@ def fresh_method():
 
 
 def test_without_a_folder_for_sockets_workers_are_fresh(fresh_method, monkeypatch):
-    def none(*_, **__):
-        raise ResourceError("TMPDIR: none")
-
-    monkeypatch.setattr(process_pool, "make_socket_folder", none)
+    monkeypatch.setattr(process_pool, "socket_path_fits", lambda *_: False)
     assert process_pool._start_method() == "spawn"
 
 

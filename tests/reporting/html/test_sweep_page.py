@@ -401,10 +401,10 @@ def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
     (tmp_path / "sweep.json").write_text(json.dumps(plan))
     page = page_of(tmp_path)
     text = html.unescape(re.search(r"<pre[^>]*>(.*?)</pre>", page, re.S).group(1))
-    (tmp_path / "again.toml").write_text(text)
-    again = load_sweep(tmp_path / "again.toml")
+    (tmp_path / "again.json").write_text(text)
+    again = load_sweep(tmp_path / "again.json")
     assert [c.name for c in again.cases()] == [c.name for c in cases]
-    assert "dfl-unlearn sweep again.toml --name again" in text_of(page)
+    assert "dfl-unlearn sweep again.json --name again" in text_of(page)
 
 
 def test_several_sweeps_make_one_page(privacy, tmp_path):
