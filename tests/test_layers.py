@@ -138,7 +138,7 @@ def points_up(module, target):
     if module.startswith(OPENED):
         return False
     if target.startswith(OPENED):
-        return module.split(".")[0] not in ("simulation", "reporting", "experiment")
+        return module.split(".")[0] in BASE
     (package, folder), (other, other_folder) = (
         f"{name}.".split(".")[:2] for name in (module, target)
     )

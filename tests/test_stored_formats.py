@@ -8,7 +8,17 @@ from dataclasses import make_dataclass
 import numpy as np
 import pytest
 
-from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
+from dfl_unlearn import (
+    PeerData,
+    SimulationConfig,
+    Trigger,
+    backdoored,
+    commit_outcome,
+    load_run,
+    resume,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn._core.settings_serialization import stored_fields, stored_options
 from dfl_unlearn.errors import (
     ConfigError,
@@ -222,8 +232,6 @@ def test_labels_of_a_run_of_version_0_1_0_mean_what_they_meant(project):
 def test_a_longer_run_and_a_commit_keep_the_place_of_the_data(
     project, tmp_path, monkeypatch
 ):
-    from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
-
     _, (outcome, *_), _ = run_experiment(experiment(), "runs")
     monkeypatch.chdir(tmp_path)
     commit_outcome(outcome)
@@ -256,6 +264,19 @@ def test_data_that_changed_since_the_kill_are_refused_by_name(project, monkeypat
         resume_experiment("runs/kept")
     with pytest.raises(DataMismatchError, match=words):
         resume("runs/kept")
+
+
+def test_a_run_with_several_backdoors_plants_them_again(tmp_path):
+    data = PeerData.load("digits", peers=3, dataset_options={"rows": 90})
+    for peer, corner in enumerate(("top-left", "bottom-right", "top-left")):
+        trigger = Trigger(size=2, corner=corner)
+        planted = {"trigger": trigger, "target": peer % 2, "fraction": 0.3}
+        data, request = backdoored(data, peer=peer, **planted)
+    run = simulate("path", data, "logistic", rounds=2, folder=tmp_path)
+    opened = load_run(tmp_path)
+    assert (opened.digest, opened.data.backdoor) == (run.digest, data.backdoor)
+    commit_outcome(unlearn(opened, request, "retrain"))
+    assert load_run(tmp_path).data.local(1).inputs.equal(data.local(1).inputs)
 
 
 def test_missing_arrays_are_described(tmp_path):

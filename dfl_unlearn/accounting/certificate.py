@@ -24,10 +24,7 @@ from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._core.terminal_text import terminal_width, wrap_indented
-from dfl_unlearn.accounting.certificate_evidence import (
-    strip_measured_values,
-    without_measured_value,
-)
+from dfl_unlearn.accounting.certificate_evidence import without_measured_value
 from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.accounting.guarantee_statement import (
     NO_CLAIM,
@@ -52,6 +49,7 @@ from dfl_unlearn.accounting.references import (
     reference_note,
 )
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
+from dfl_unlearn.migrations.opened.certificates import upgraded_certificate
 
 __all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
 
@@ -335,7 +333,7 @@ class Certificate:
         if not self.reference or isinstance(self.reference, UnstatedReference):
             unstated = UnstatedReference(reference_in_notes(self.notes))
             object.__setattr__(self, "reference", unstated)
-        if ADAPTIVE in self.reasons:  # all that formats 1 and 2, or a user, may state
+        if ADAPTIVE in self.reasons:  # a user may state only the reason
             object.__setattr__(self, "adaptive", True)
         for value in (self.sensitivity, self.noise_std, *self.rdp_orders, *self.rdp):
             check_scale(value=value)
@@ -520,9 +518,7 @@ class Certificate:
             text: One JSON object with exactly the fields and ``format``.
 
         Returns:
-            The certificate. Measured values in format 1 are dropped; use
-            ``Evidence.in_certificate`` to read them. Formats 1 and 2 have the
-            reference in their notes.
+            The certificate.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed.
@@ -531,7 +527,7 @@ class Certificate:
             return cls(**_read_fields(text))
         except SENSELESS as error:
             raise StoreCorruptError(
-                "certificate.json: must be a certificate of format 1 to 3, got: "
+                "certificate.json: must be a certificate of a known format, got: "
                 f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
                 "copy"
             ) from error
@@ -824,16 +820,11 @@ def _reason(assumption: Assumption) -> str:
 
 
 def _read_fields(text: str) -> dict[str, Any]:
-    record = from_json(text)
+    record = upgraded_certificate(from_json(text))
     version = record.pop("format")
     names = {field.name for field in fields(Certificate)}
-    if version in (1, 2):
-        record.setdefault("reference", reference_in_notes(record["notes"]))
-        record.setdefault("adaptive", False)
-        wording = ("pre-request state kept:", "the run folder: digests in its manifest")
-        record[_FOLDER] = [x for x in record["exposure"] if x.startswith(wording)]
     of_folder = record.pop(_FOLDER)
-    if version not in (1, 2, _FORMAT) or set(record) != names:
+    if version != _FORMAT or set(record) != names:
         raise InvalidArgumentError(
             f"format must be 1 to 3 with exactly its fields, got format {version!r} "
             f"and a difference in {sorted(set(record) ^ names)}"
@@ -846,8 +837,6 @@ def _read_fields(text: str) -> dict[str, Any]:
         Note(line, _FOLDER) if line in of_folder else line
         for line in record["exposure"]
     ]
-    if version == 1:
-        record = strip_measured_values(record)
     if not record["reference"]:
         raise InvalidArgumentError("reference must be stated, got none")
     return {

@@ -8,10 +8,8 @@ available here to the data owner or the person who runs the simulation.
 
 import html
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
@@ -22,10 +20,6 @@ HEADING = (
     "EVIDENCE — must not leave the owner of the forget set: these values were "
     "measured on it and carry no noise"
 )
-
-
-# Prefixes of the notes that hold measured values in a certificate of format 1.
-_MEASURED_NOTES = ("bound before the correction", "|grad F-| / lambda was")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,21 +48,6 @@ class Evidence:
         return cls(
             method=method, request_id=request_id, measured=found, notes=tuple(notes)
         )
-
-    @classmethod
-    def in_certificate(cls, text: str) -> "Evidence | None":
-        """Return the evidence in a ``certificate.json`` of format 1, or else None."""
-        record = from_json(text)
-        if record["format"] != 1:
-            return None
-        notes = [n for n in record["notes"] if n.startswith(_MEASURED_NOTES)]
-        found = cls.of(
-            record["method"],
-            record["request_id"],
-            [Assumption(**each) for each in record["assumptions"]],
-            notes,
-        )
-        return found if found.measured or found.notes else None
 
     def __str__(self) -> str:
         """Return the evidence as a block of text."""
@@ -106,7 +85,7 @@ class Evidence:
             )
         except (LookupError, TypeError, ValueError) as error:
             raise StoreCorruptError(
-                "evidence.json: must be evidence of format 1, got: "
+                "evidence.json: must be evidence of a known format, got: "
                 f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
                 "copy"
             ) from error
@@ -122,18 +101,3 @@ def without_measured_value(assumption: Assumption) -> Assumption:
         return assumption
     held = assumption.state == "held"
     return replace(assumption, value="held" if held else "missed", source="set")
-
-
-def strip_measured_values(record: dict[str, Any]) -> dict[str, Any]:
-    """Remove the measured values from a parsed certificate of format 1."""
-    return {
-        **record,
-        "assumptions": [
-            replace(
-                without_measured_value(a),
-                note=re.sub(r" \(descent to delete .*\)$", "", a.note),
-            )
-            for a in record["assumptions"]
-        ],
-        "notes": [n for n in record["notes"] if not n.startswith(_MEASURED_NOTES)],
-    }

@@ -31,12 +31,10 @@ def reference_note(reference: str) -> str:
 def reference_in_notes(notes: Sequence[str]) -> str:
     """Return the reference of a certificate without that field.
 
-    These are certificates of formats 1 and 2, and those of users who state none. Both
-    name it in a note, and mean ``NEVER_HAD`` by naming none.
+    It names the reference in a note, and means ``NEVER_HAD`` by naming none.
     """
     for note in notes:
         if stated := _IN_A_NOTE.match(note):
             return stated[1]
-    # The first releases have only this remark on retraining.
     is_retraining = any("in the batches stay empty" in note for note in notes)
     return EMPTY_POSITIONS if is_retraining else NEVER_HAD

@@ -76,7 +76,7 @@ class RunEvent:
         protocol: The label of a request's protocol, or "".
         keeps_state: Whether a request left unreleased state at the peers.
         fault: Why the certificate that was issued for a request does not hold, or "".
-            It is ``REFUTED``, or a mistake of an earlier version.
+            It is ``REFUTED``, or a mistake in a stored certificate.
     """
 
     kind: EventKind

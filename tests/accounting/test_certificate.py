@@ -22,6 +22,7 @@ from dfl_unlearn.errors import (
     NumericalError,
     StoreCorruptError,
 )
+from dfl_unlearn.migrations.opened.certificates import evidence_in_certificate
 
 SOURCES = ("proven", "clipped", "set", "measured", "estimated", "assumed")
 STATES = ("held", "violated", "unknown")
@@ -314,9 +315,9 @@ def test_a_certificate_of_format_1_is_read_without_its_measured_numbers():
         "held",
         "at most the cap",
     )
-    evidence = Evidence.in_certificate(text)
+    evidence = evidence_in_certificate(text)
     assert (evidence.measured[0].value, evidence.notes) == (3.21e-4, (told,))
-    assert Evidence.in_certificate(given.to_json()) is None
+    assert evidence_in_certificate(given.to_json()) is None
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,6 @@ from dfl_unlearn.accounting.certificate import (
     Certificate,
     with_folder_exposure,
 )
-from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.personal_state import (
     Personal,
@@ -40,6 +39,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     StoreWriteError,
 )
+from dfl_unlearn.migrations.opened.certificates import evidence_in_certificate
 from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import sketch
 from dfl_unlearn.simulation.folder.joined_peers import overwrite_forgotten_samples
@@ -298,8 +298,8 @@ def _add_kept_files_to_certificate(folder: RunFolder, at: str, files: int) -> No
     if not folder.path(rel).is_file():
         return
     text = folder.read_text(rel)
-    known, evidence = Certificate.from_json(text), Evidence.in_certificate(text)
-    if evidence is not None:  # version 0.1.0 stored both in one file
+    known, evidence = Certificate.from_json(text), evidence_in_certificate(text)
+    if evidence is not None:  # the rewritten certificate will lack it
         folder.write_text(f"{at}/evidence.json", evidence.to_json(), private=True)
     kept = [f"{KEPT} {files} files"] if files else []
     settled = with_folder_exposure(known, NOT_ERASED, *kept)
