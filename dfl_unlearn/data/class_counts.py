@@ -13,6 +13,7 @@ from dfl_unlearn.data.labels import (
     inferred_task_assumption,
     unique_labels,
 )
+from dfl_unlearn.data.target_units import original_targets
 
 if TYPE_CHECKING:
     from dfl_unlearn.data.peer_data import PeerData
@@ -45,7 +46,9 @@ def classes_counted(
     if (data.test_owners < 0).all():  # otherwise they are parts of the test set
         left += [batch.labels for batch in data.own_tests or ()]
     if not data.num_classes:
-        decides = decides_regression(forgotten, torch.cat(left))
+        decides = decides_regression(
+            original_targets(data, forgotten), original_targets(data, torch.cat(left))
+        )
         return (inferred_task_assumption(violated=True),) if decides else ()
     present = unique_labels(left)
     none_vanishes = np.isin(forgotten.numpy(), present).all()

@@ -7,6 +7,7 @@ import torch
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.labels import encode_labels, targets_could_be_classes
+from dfl_unlearn.data.target_units import original_targets
 
 if TYPE_CHECKING:
     from dfl_unlearn.data.peer_data import PeerData
@@ -16,15 +17,18 @@ def distinct_integer_targets(data: "PeerData") -> tuple[int, ...]:
     """Return the sorted distinct regression targets if all are integers, else ()."""
     if data.num_classes or data.label_columns:
         return ()
-    found = torch.cat([batch.labels for batch in all_batches(data)]).unique()
+    targets = torch.cat([batch.labels for batch in all_batches(data)])
+    found = original_targets(data, targets).unique()
     return tuple(map(int, found.tolist())) if targets_could_be_classes(found) else ()
 
 
 def to_classification(data: "PeerData") -> "PeerData":
     """Return the data with its float targets converted to class labels."""
-    batches = all_batches(data)
+    batches, table = all_batches(data), data.preprocessing
+    if table is not None and table.has_scaled_targets:
+        table = table.with_unscaled_targets()
     numbers, known = encode_labels(
-        [batch.labels.long() for batch in batches],
+        [original_targets(data, batch.labels).long() for batch in batches],
         num_classes=None,
         classes=None,
         record=lambda part, row: f"{'test' if part else 'train'}, sample {row}",
@@ -42,6 +46,7 @@ def to_classification(data: "PeerData") -> "PeerData":
         num_classes=known.count,
         classes=known.values,
         labels_counted=known.found,
+        preprocessing=table,
     )
 
 

@@ -6,6 +6,7 @@ back. The dataset ``table`` and the partition ``lists`` take these rules as ``_r
 - ``unchecked-cells``: hexadecimal codes are numbers, dates are categories, and the
   first row that contains the columns' names or numbers is the header.
 - ``guessed-types``: each column's type is guessed from its cells, and none is scaled.
+- ``row-number-features``: a column that only numbers the rows is a feature.
 - ``sorted-lists``: the indices are sorted, and count in the training set instead of the
   source.
 """
@@ -14,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
-TableRule = Literal["unchecked-cells", "guessed-types"]
+TableRule = Literal["unchecked-cells", "guessed-types", "row-number-features"]
 ListRule = Literal["sorted-lists"]
 
 Reader = Callable[[Mapping[str, Any], Mapping[str, Any]], Any]

@@ -4,10 +4,12 @@ import logging
 from dataclasses import replace
 
 import numpy as np
+import torch
 from torch import nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import as_label, visible_name
+from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.float_labels import (
     distinct_integer_targets,
     original_label_range,
@@ -16,6 +18,7 @@ from dfl_unlearn.data.float_labels import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
+from dfl_unlearn.data.preprocessing_assumptions import restandardized
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
@@ -26,12 +29,17 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.as_model import outputs_for_classes, treats_labels_as_classes
+from dfl_unlearn.models.as_model import (
+    as_model,
+    outputs_for_classes,
+    treats_labels_as_classes,
+)
 from dfl_unlearn.models.column_targets import with_target_shapes
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.modules.rules import rules_of
 from dfl_unlearn.models.multi_input import data_for_model, unpacking
+from dfl_unlearn.models.target_scale import takes_standardized_targets
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.topology.schedules import resolve_schedule
@@ -171,17 +179,32 @@ def float_labels_to_classes(
     data = data_for_model(model, data)
     values = distinct_integer_targets(data)
     if len(values) < 2:
-        return _numbered_like_outputs(model, data)
+        return _with_targets_for(model, _numbered_like_outputs(model, data))
     fitted = unpacking(model, data, quiet=True)
     if data.column_targets:
         fitted = with_target_shapes(fitted, data.store, 0, column=True)
     if not treats_labels_as_classes(fitted, data.store.inputs, values=values):
-        return data
+        return _with_targets_for(model, data)
     _log.warning(
         "labels: the floats %s are treated as classes, since the model is a classifier",
         validate.safe_repr(values[:10]),
     )
     return _numbered_like_outputs(model, to_classification(data))
+
+
+def _with_targets_for(model: FlatModel | nn.Module | str, data: PeerData) -> PeerData:
+    """Undo the scaling of a table's targets if the model needs their own units."""
+    table = data.preprocessing
+    if table is None or table.source not in ("test", "train") or data.num_classes:
+        return data
+    if isinstance(model, str) or not table.scales_targets:
+        return data
+    store = TensorBatch(data.store.inputs, table.original_targets(data.store.labels))
+    flat = as_model(model, replace(data, store=store))
+    # Constant inputs keep the choice independent of the samples.
+    if takes_standardized_targets(flat, torch.ones_like(store.inputs[:2])):
+        return data
+    return restandardized(data, table.with_unscaled_targets())
 
 
 def _numbered_like_outputs(model: object, data: PeerData) -> PeerData:
@@ -275,9 +298,10 @@ def check_topology_schedule(config: SimulationConfig, topology: Topology) -> Non
     schedule.at(0)
     fixed = config.schedule is None
     if fixed and isinstance(trainer, PushSum) and topology.stochastic == "row":
-        _log.warning(
-            "trainer: the given weights are ignored and replaced by out-degree ones, "
-            "as push-sum needs columns that sum to 1; use trainer=DSgd() to mix by them"
+        raise InvalidArgumentError(
+            "topology: must have weights whose columns sum to 1 for push-sum, got only "
+            "rows that do; use trainer=DSgd() to mix by them, or the mixing rule "
+            "'out-degree'"
         )
     solves = isinstance(trainer, LeastSquares)
     if solves or hasattr(trainer, "network") or trainer.form == "events":

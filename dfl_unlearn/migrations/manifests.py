@@ -87,6 +87,8 @@ def _rules(stored: dict[str, Any]) -> set[str]:
 def _data(stored: dict[str, Any]) -> dict[str, Any]:
     """Return the data entry, with the defaults that its recipe relies on."""
     data = {"places": {}} | stored["data"]
+    if "statistics" in data:
+        data["statistics"] = _statistics(data["statistics"])
     if (recipe := data["recipe"]) is None:
         return data
     name, options = recipe["dataset"], recipe["dataset_options"]
@@ -94,12 +96,24 @@ def _data(stored: dict[str, Any]) -> dict[str, Any]:
     if name in _TABLES and "file" in options:  # and so hardly a user's own dataset
         defaults = table_options({k: defaults[k] for k in defaults.keys() - options})
         implied, options = defaults.get("_rules", []), table_options(options)
+        defaults["_rules"] = implied = [*implied, "row-number-features"]
         if "_rules" in options:
             options["_rules"] = sorted({*implied, *options["_rules"]})
     if recipe["partition"] == "lists":  # whose indices were sorted up to 0.2.0
         recipe = list_options({"legacy": "records" not in data} | recipe)
     recipe = recipe | {"dataset_options": options}
     return data | {"recipe": recipe, "defaults": defaults}
+
+
+def _statistics(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a table's statistics, with which neither targets nor scores are scaled.
+
+    Targets that were only centred have the deviation 1, so their scores are right as
+    they are, and retraining must go on to estimate their mean.
+    """
+    deviations = [deviation for _, deviation in stored["columns"].values()]
+    may_be_centred = stored["source"] != "given" and 1.0 in deviations
+    return stored if may_be_centred else stored | {"scales_targets": False}
 
 
 def _release_of_data(stored: dict[str, Any]) -> int:

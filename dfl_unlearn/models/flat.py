@@ -46,6 +46,7 @@ from dfl_unlearn.models.modules.adapters import has_adapter_from_base
 from dfl_unlearn.models.modules.batch_norm_replacement import (
     with_group_norm_for_batch_norm,
 )
+from dfl_unlearn.models.modules.byte_inputs import remove_byte_hooks
 from dfl_unlearn.models.modules.dry_run import ModelDryRun, check_shapes
 from dfl_unlearn.models.modules.embeddings import add_token_cast_hooks
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
@@ -278,6 +279,7 @@ class FlatModel:
             module, self.replaced = with_group_norm_for_batch_norm(module)
         check_module_supported(module, batch_norm)
         self._module = frozen_params_to_buffers(copy.deepcopy(module)).eval()
+        remove_byte_hooks(self._module)
         add_initial_state_hooks(self._module)
         self.l2 = float(l2)
         self.zero_start = zero_start

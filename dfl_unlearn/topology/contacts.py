@@ -11,7 +11,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.load_and_save import DEFAULT_MIXING
+from dfl_unlearn.topology.mixing import DEFAULT_MIXING
 from dfl_unlearn.topology.readers.contact_trace import contact_columns, contact_times
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
 from dfl_unlearn.topology.readers.graph_file import (

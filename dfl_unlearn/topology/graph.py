@@ -159,7 +159,7 @@ class Topology:
     def from_graph(
         cls,
         graph: nx.Graph | Matrix,
-        mixing: str = "metropolis-hastings",
+        mixing: str | None = None,
         *,
         name: str = "",
         labels: tuple[str, ...] | None = None,
@@ -181,7 +181,7 @@ class Topology:
         - When a peer joins or leaves, its neighbours adjust their self-weights. Weights
           equal to those of Metropolis-Hastings are recomputed.
         - Under faults, a ``weight_policy`` that does not fit W is rejected.
-        - If only the rows sum to 1, push-sum warns and uses ``out-degree`` weights.
+        - If only the rows sum to 1, push-sum is rejected.
         - Asynchronous and robust trainers combine models by their own rules. Of the
           robust ones, only clipping uses W.
         - A schedule replaces W. To keep your own weights, let it return a ``Topology``.
@@ -194,7 +194,8 @@ class Topology:
                 ``(N, N)`` is an adjacency matrix, or W itself for the rule ``user``.
             mixing: A registered mixing rule, see ``mixing_rules.names()``. ``user``
                 takes the given weights, with self-loops as self-weights. The others
-                drop self-loops and ignore mixing weights, with a warning.
+                ignore weights and drop self-loops. None is ``metropolis-hastings``, or
+                ``out-degree`` for a directed graph, and rejects mixing weights.
             name: Name shown in reports and figures.
             labels: One string per peer, in peer order; defaults to the node names.
             order: ``file`` sorts integers by value and keeps other names in graph
@@ -221,6 +222,7 @@ class Topology:
             merge_parallel=merge_parallel,
             largest_component=largest_component,
         )
+        mixing = mixing or _mixing.default_mixing_rule(plain)
         return cls.of_peers(
             plain, mixing, name=name, labels=labels or names, **mixing_options
         )

@@ -10,12 +10,8 @@ from scipy.sparse import issparse
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, TopologyError
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.load_and_save import (
-    DEFAULT_MIXING,
-    default_mixing_rule,
-    load_topology,
-)
-from dfl_unlearn.topology.mixing import tensor_to_array
+from dfl_unlearn.topology.load_and_save import load_topology
+from dfl_unlearn.topology.mixing import DEFAULT_MIXING, tensor_to_array
 from dfl_unlearn.topology.readers.adjacency_matrix import edges_from_matrix
 from dfl_unlearn.topology.readers.edge_arrays import check_weights
 from dfl_unlearn.topology.simple_graph import USE_WEIGHTS, build_simple_graph
@@ -65,7 +61,7 @@ def as_topology(given: Any, *, n: int | None = None) -> Topology:
         return _from_adjacency_matrix(given)
     if isinstance(given, nx.Graph):
         try:
-            return Topology.from_graph(given, default_mixing_rule(given))
+            return Topology.from_graph(given)
         except TopologyError as error:
             if "=True" not in str(error):
                 raise

@@ -69,6 +69,8 @@ __all__ = [
     "user",
 ]
 
+DEFAULT_MIXING = "metropolis-hastings"
+
 mixing_rules: Registry[Matrix] = Registry(
     "mixing", packages=("dfl_unlearn.topology.mixing",)
 )
@@ -312,6 +314,13 @@ def checked(
 def adjacency(graph: nx.Graph) -> csr_array:
     """Return the float64 adjacency matrix ``(N, N)``; (u, v) is 1 if u sends to v."""
     return adjacency_matrix(graph).copy()
+
+
+def default_mixing_rule(graph: nx.Graph) -> str:
+    """Return the default mixing rule for a graph."""
+    return mixing_rules.built_in_name(
+        "out-degree" if graph.is_directed() else DEFAULT_MIXING
+    )
 
 
 def has_fractional_weights(graph: nx.Graph) -> bool:

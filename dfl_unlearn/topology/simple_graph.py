@@ -11,7 +11,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import EDGES, PEERS, check_limit
 from dfl_unlearn.errors import DisconnectedGraphError, TopologyError
 from dfl_unlearn.topology.adjacency import adjacency_matrix
-from dfl_unlearn.topology.mixing import has_mixing_weights, mixing_rules, user
+from dfl_unlearn.topology.mixing import has_mixing_weights
 from dfl_unlearn.topology.peer_order import ORDERS, Order, order_by_graph, order_by_name
 from dfl_unlearn.topology.readers import edge_arrays as _links
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
@@ -77,15 +77,16 @@ def build_simple_graph(
 
     ``places`` gives each peer's vertex index, and ``directed`` keeps directions.
     ``strict`` rejects self-loops instead of warning, and ``source`` names the graph in
-    messages. ``remedy`` says how to use mixing weights that the rule ``mixing``
-    ignores. The other options are those of ``Topology.from_graph``.
+    messages. ``remedy`` says how to use mixing weights if no rule ``mixing``
+    is stated. The other options are those of ``Topology.from_graph``.
 
     Returns:
         The graph with sorted nodes and edges, and the name of each node.
 
     Raises:
         TopologyError: If the graph is empty, or has parallel edges, an invalid weight,
-            an arc without its reverse or, with ``strict``, self-loops.
+            an arc without its reverse, mixing weights without a rule or, with
+            ``strict``, self-loops.
     """
     validate.of_type(
         bool,
@@ -130,14 +131,13 @@ def build_simple_graph(
             )
             links = _links.renumbered_subgraph(links, kept.tolist())
     graph = _links.build_networkx_graph(links)
-    # A custom rule may read the edge weights itself.
-    built_in = mixing is None or mixing_rules.get(mixing).__module__ == user.__module__
-    if mixing != "user" and built_in and links.attributes and has_mixing_weights(graph):
-        _links.warn_ambiguous_input(
-            f"{source}: the weights look like mixing weights, but are ignored and "
-            f"replaced by those of the mixing rule; to use them, {remedy}"
+    if mixing is None and links.attributes and has_mixing_weights(graph):
+        raise TopologyError(
+            f"{source}: must come with a mixing rule if its weights form a mixing "
+            f"matrix, got none; to use them, {remedy}; to replace them, give "
+            "'metropolis-hastings' in place of 'user'"
         )
-    elif loops:
+    if loops:
         _links.warn_ambiguous_input(
             f"{source}: dropped {loops} self-loop{'s' if loops > 1 else ''}; the "
             "mixing rule sets a peer's self-weight"

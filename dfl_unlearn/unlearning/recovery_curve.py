@@ -31,6 +31,7 @@ from dfl_unlearn.data.stratified_samples import (
     triggered_samples,
 )
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
+from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
 from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState
@@ -245,8 +246,10 @@ class RecoveryProbe:
         return scores[None]
 
     def _sample_scores(self, rows: Tensor, samples: TensorBatch) -> NDArray[np.float64]:
-        classes = self._data.num_classes
-        scorer = SampleScorer(self._model, samples, classes=classes, like=rows)
+        classes, unit = self._data.num_classes, error_unit(self._data)
+        scorer = SampleScorer(
+            self._model, samples, classes=classes, like=rows, unit=unit
+        )
         return scorer(rows).numpy()
 
 

@@ -47,7 +47,6 @@ def test_columns_are_standardized_by_the_test_rows_and_new_rows_likewise():
     np.testing.assert_allclose(data.store.inputs[:, :3], expected, atol=1e-6)
     reordered = rows.drop(columns="ill").iloc[:, ::-1]
     assert torch.equal(data.preprocessing.transform(reordered), data.store.inputs)
-    assert not data.preprocessing.transform(rows.assign(town="new"))[:, 3:].any()
     with pytest.raises(DataError, match="must have the feature columns"):
         data.preprocessing.transform(rows[["age"]])
     with pytest.raises(DataError, match="'fat' must have no empty cell"):

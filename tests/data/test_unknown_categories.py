@@ -5,6 +5,7 @@ import pandas as pd
 import pytest
 
 import dfl_unlearn as dfl
+from dfl_unlearn.errors import DataError
 
 K = np.arange(90)
 TABLE = pd.DataFrame(
@@ -30,15 +31,11 @@ def rows(smokers, ward=40):
     ("value", "nearest"),
     [("Current", "current"), ("NEVER ", "never"), ("fromer", "former")],
 )
-def test_a_prediction_names_column_value_and_nearest(value, nearest, caplog):
-    module = dfl.simulate("ring", read(), "logistic", rounds=9).module(
-        0, preprocess=True
-    )
-    caplog.clear()
-    module(rows(["former", value, value]))
-    (message,) = caplog.messages
-    assert "column 'smoker' has an unknown category in 2 rows" in message
-    assert f"{value!r} (nearest known value: {nearest!r})" in message
+def test_a_prediction_names_column_value_and_nearest(value, nearest):
+    run = dfl.simulate("ring", read(), "logistic", rounds=9)
+    with pytest.raises(DataError, match=r"column 'smoker' .* in 2 rows") as error:
+        run.module(0, preprocess=True)(rows(["former", value, value]))
+    assert f"{value!r} (nearest known value: {nearest!r})" in str(error.value)
 
 
 def test_known_values_whole_floats_and_imputed_gaps_are_silent(caplog):
@@ -49,21 +46,21 @@ def test_known_values_whole_floats_and_imputed_gaps_are_silent(caplog):
     assert caplog.messages == []
 
 
-def test_each_column_warns_once_and_counts_further_values(caplog):
-    table = read().preprocessing
-    caplog.clear()
-    table.transform(rows(list("abcde"), ward=14))
-    smoker, ward = caplog.messages
-    assert "in 5 rows" in smoker
-    assert "and 2 more" in smoker
-    assert "column 'ward'" in ward
-    assert "'14'" in ward
+def test_with_imputation_an_unknown_category_is_an_empty_cell():
+    table = read(missing="impute").preprocessing
+    unknown, empty = table.transform(rows(["Never", None]))
+    assert unknown.equal(empty)
 
 
-def test_the_rows_of_a_joining_peer_warn(caplog):
+def test_an_unknown_number_is_rejected_like_a_text():
+    with pytest.raises(DataError, match=r"column 'ward' .* '14'"):
+        read().preprocessing.transform(rows(["never"], ward=14))
+
+
+def test_the_rows_of_a_joining_peer_are_checked():
     run = dfl.simulate("ring", read(), "logistic", rounds=9)
-    run.join((rows(["never", "Former"]), [False, True]), [0, 2])
-    assert "'Former' (nearest known value: 'former')" in caplog.text
+    with pytest.raises(DataError, match=r"'Former' \(nearest known value: 'former'"):
+        run.join((rows(["never", "Former"]), [False, True]), [0, 2])
 
 
 def test_an_undeclared_value_in_the_table_names_the_nearest(caplog):

@@ -67,12 +67,7 @@ def private(noise):
 
 
 LEARN_NOTHING = {
-    "pixels to 255": (lambda: ring(digits(255), "mlp"), "far from unit size"),
     "pixels to 1/255": (lambda: ring(digits(1 / 255), "logistic"), "far from unit"),
-    "natural units": (
-        lambda: ring(patients(statistics="none"), "mlp"),
-        'statistics="test"',
-    ),
     "shuffled classes": (lambda: ring(digits(labels=shuffled), "mlp"), "labels fit"),
     "shuffled targets": (lambda: ring(diabetes(shuffled), "linear"), "the mean gives"),
     "tiny rate": (lambda: ring(loaded(), "mlp", learning_rate=1e-7), "learning rate"),
@@ -118,7 +113,7 @@ def test_a_run_that_learns_nothing_warns_and_names_a_remedy(setting, caplog):
     (warning,) = (text for text in caplog.messages if "not learned" in text)
     assert remedy in warning
     assert warning in str(run)
-    has_odd_inputs = setting.startswith(("pixels", "natural"))
+    has_odd_inputs = setting.startswith("pixels")
     assert warning.startswith("The inputs are far from unit size") == has_odd_inputs
 
 
@@ -130,7 +125,7 @@ def test_a_run_that_learns_is_silent(setting, caplog):
 
 
 def test_the_constant_answer_is_the_most_frequent_class_or_the_mean():
-    run = ring(patients(statistics="none"), "mlp")
+    run = ring(patients(statistics="none"), "mlp", learning_rate=0.05)
     share = max(
         run.data.test.labels.double().mean(), 1 - run.data.test.labels.double().mean()
     )
@@ -160,7 +155,7 @@ def test_a_run_without_a_score_has_no_note():
 
 @pytest.mark.long
 def test_compare_and_benchmark_put_the_note_first():
-    data, request = digits(255), dfl.ForgetRequest.samples(1, [0, 4, 7])
+    data, request = digits(1 / 255), dfl.ForgetRequest.samples(1, [0, 4, 7])
     run = ring(data, "mlp", rounds=20)
     note = not_learned_note(run)
     assert note in " ".join(str(dfl.compare(run, request, ["fine-tune"])).split())

@@ -1,14 +1,12 @@
 """A trained module that takes raw samples."""
 
-import logging
-
 import numpy as np
 import pandas as pd
 import pytest
 import torch
 
 from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
-from dfl_unlearn.errors import DataError, UnsupportedRequestError
+from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 
 
 def table():
@@ -27,14 +25,12 @@ def trained(label, model, features=("age", "income"), **options):
     return simulate("ring", data, model, rounds=100)
 
 
-def test_raw_rows_get_the_predictions_of_standardized_ones(caplog):
+def test_raw_rows_get_the_predictions_of_standardized_ones():
     run, rows = trained("ill", "logistic"), table()
     assert "preprocess=True" in str(run)
-    with caplog.at_level(logging.WARNING):
-        plain = run.module(0, preprocess=False)
-        assert not caplog.text
+    plain = run.module(0, preprocess=False)
+    with pytest.raises(InvalidArgumentError, match="preprocess=True"):
         run.module(0)
-    assert "preprocess=True" in caplog.text
     expected = plain(run.data.preprocessing.transform(rows))
     module = run.module(0, preprocess=True)
     assert torch.allclose(module(rows), expected, atol=1e-5)

@@ -32,7 +32,8 @@ def test_the_distance_is_that_of_the_same_function_under_the_new_statistics():
     # Recover the parameters from predictions, by least squares on the new inputs.
     inputs = np.c_[table.transform(rows()).double(), np.ones(len(rows()))]
     module = outcome.module(1, preprocess=True).double()
-    targets = module(rows()).detach().numpy().ravel() - table.statistics["y"][0]
+    mean, deviation = table.statistics["y"]
+    targets = (module(rows()).detach().numpy().ravel() - mean) / deviation
     ours = np.linalg.lstsq(inputs, targets, rcond=None)[0]
     theirs = reference.state.params[1].numpy()
     expected = np.linalg.norm(ours - theirs) / np.linalg.norm(theirs)
@@ -65,5 +66,7 @@ def test_a_module_warns_exactly_if_it_takes_other_inputs(protocol, tmp_path, cap
     sources = [outcome, outcome.reference, committed, dfl.load_run(run.folder)]
     committed.erase()
     for source in (*sources, dfl.load_run(run.folder)):
-        assert warns(source) == warns(source, None) == (protocol == "retrain")
+        assert warns(source) == (protocol == "retrain")
+        with pytest.raises(dfl.errors.InvalidArgumentError, match=r"^preprocess: "):
+            source.module(1)
         assert not warns(source, True)

@@ -74,14 +74,14 @@ def test_refusals_of_an_unnamed_directed_graph_say_what_they_got(run):
         assert "''" not in str(error.value)
 
 
-def test_fast_retraining_notes_the_options_that_a_convex_model_overrules(run):
-    def notes(**options):
-        request = ForgetRequest.whole_peer("hub")
-        return " ".join(unlearn(run, request, FastRetrain(**options)).notes)
-
-    assert "solver='summed' is not used" in notes(solver="summed")
-    assert "hops is not used" in notes(hops=5)
-    assert "not used" not in notes() + notes(solver="convex")
+@pytest.mark.parametrize(
+    ("option", "value"), [("solver", "summed"), ("solver", "gossip"), ("hops", 5)]
+)
+def test_fast_retraining_rejects_what_a_convex_model_cannot_use(run, option, value):
+    request = ForgetRequest.whole_peer("hub")
+    with pytest.raises(DflUnlearnError, match=f"^{option}: .* strongly convex"):
+        unlearn(run, request, FastRetrain(**{option: value}))
+    assert unlearn(run, request, FastRetrain(solver="convex")).certificate
 
 
 def test_summaries_of_a_regression_print_the_error_itself():

@@ -1,6 +1,7 @@
 """Given mixing weights are used when asked for, and never ignored in silence."""
 
 import json
+import warnings
 from functools import partial
 
 import networkx as nx
@@ -61,11 +62,10 @@ def assert_weights(topology, expected, atol=1e-15):
     np.testing.assert_allclose(topology.weights.toarray(), expected, rtol=0, atol=atol)
 
 
-def one_warning(build):
-    with pytest.warns(UserWarning, match="are ignored") as caught:
-        topology = build()
-    assert len(caught) == 1
-    return topology, str(caught[0].message)
+def refusal(build):
+    with pytest.raises(TopologyError, match="must come with a mixing rule") as caught:
+        build()
+    return str(caught.value)
 
 
 # --- sources and rounding ---------------------------------------------------------
@@ -162,7 +162,7 @@ def test_a_peer_without_a_self_loop_keeps_the_rest(weights):
     graph = graph_of(weights.round(4))
     graph.remove_edges_from(list(nx.selfloop_edges(graph)))
     assert_weights(Topology.from_graph(graph, "user"), weights, atol=1e-4)
-    one_warning(lambda: as_topology(graph))
+    refusal(lambda: as_topology(graph))
 
 
 def test_a_mixing_weight_of_zero_is_no_edge():
@@ -218,7 +218,7 @@ def test_a_matrix_is_not_taken_for_an_edge_list(tmp_path, text, weights):
 
 @pytest.mark.parametrize("rounding", ROUNDINGS)
 @pytest.mark.parametrize("source", [*OBJECTS, *FILES])
-def test_ignored_weights_warn_once_with_a_remedy_that_works(tmp_path, source, rounding):
+def test_weights_need_a_rule_and_both_remedies_work(tmp_path, source, rounding):
     weights = ROUNDINGS[rounding][0](SYMMETRIC)
     if source in OBJECTS:
         given, remedy = OBJECTS[source](weights), "from_graph(graph_or_matrix, 'user')"
@@ -227,14 +227,16 @@ def test_ignored_weights_warn_once_with_a_remedy_that_works(tmp_path, source, ro
         given, remedy = tmp_path / f"w.{source}", "mixing='user' to load_topology"
         FILES[source](given, weights)
         follow = load_topology
-    ignored, warning = one_warning(lambda: as_topology(given))
-    assert ignored.fingerprint() == load_topology("ring", n=4).fingerprint()
-    assert remedy in warning
+    assert remedy in refusal(lambda: as_topology(given))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*dropped 4 self-loops")
+        replaced = follow(given, mixing="metropolis-hastings")
+    assert replaced.fingerprint() == load_topology("ring", n=4).fingerprint()
     assert_weights(follow(given, mixing="user"), SYMMETRIC, atol=1e-4)
 
 
 def test_asymmetric_weights_name_the_rule_too():
-    assert "'user'" in one_warning(lambda: as_topology(graph_of(DIRECTED)))[1]
+    assert "'user'" in refusal(lambda: as_topology(graph_of(DIRECTED)))
     with pytest.raises(InvalidArgumentError, match=r"graph_or_matrix, 'user'\)"):
         as_topology(DIRECTED)
 
@@ -245,12 +247,12 @@ def test_other_weights_do_not_look_like_mixing_weights():
     assert len(caught) == 1
 
 
-def test_a_schedule_warns_of_the_weights_of_a_round():
+def test_a_schedule_rejects_the_weights_of_a_round():
     def first_round(network):
         config = SimulationConfig(rounds=1, schedule=lambda t: network)
         return simulate("ring", DATA, "logistic", config).schedule.at(0)
 
-    with pytest.warns(UserWarning, match=r"are ignored.*from_graph\(graph, 'user'\)"):
+    with pytest.raises(TopologyError, match=r"from_graph\(graph, 'user'\)"):
         first_round(graph_of(SYMMETRIC))
     assert_weights(first_round(Topology.from_graph(graph_of(ROWS), "user")), ROWS)
     pairs = np.kron(np.eye(2), [[0.75, 0.25], [0.25, 0.75]])
@@ -285,12 +287,11 @@ def test_training_equals_a_loop_that_multiplies_by_the_matrix(case):
     torch.testing.assert_close(found, sums / mass, rtol=0, atol=1e-12)
 
 
-def test_push_sum_says_when_it_replaces_the_weights(caplog):
+def test_push_sum_rejects_weights_that_it_would_replace():
     trained(ROWS, trainer=DSgd())
     trained(ROWS.T, trainer=PushSum())
-    assert "ignored" not in caplog.text
-    trained(ROWS, trainer=PushSum())
-    assert caplog.text.count("use trainer=DSgd()") == 1
+    with pytest.raises(InvalidArgumentError, match=r"use trainer=DSgd\(\)"):
+        trained(ROWS, trainer=PushSum())
 
 
 @pytest.mark.parametrize("weights", [SYMMETRIC, ROWS])
@@ -317,7 +318,8 @@ def test_the_command_line_follows_the_remedy(tmp_path, monkeypatch):
         assert result.exit_code == 0, result.output
         return load_run(json.loads(result.stdout)["folder"]).topology
 
-    assert "topology.mixing=user" in one_warning(lambda: topology("plain.toml"))[1]
+    refused = CliRunner().invoke(app, ["run", "plain.toml"]).exception
+    assert "topology.mixing=user" in str(refused)
     assert_weights(topology("plain.toml", "topology.mixing=user"), SYMMETRIC, 1e-4)
     assert_weights(topology("asked.toml"), SYMMETRIC, 1e-4)
 

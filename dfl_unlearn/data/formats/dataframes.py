@@ -124,9 +124,12 @@ def dataset_from_dataframes(
     )
     if test is not None:
         frames["test"], filled["test"] = _normalize_frame(test, "test", columns.id)
+    takes_all = columns.features is None and columns.text is None
     columns, features = _resolve_columns(
         frames["the table"], columns, by_id=split == "by_id"
     )
+    if takes_all and "row-number-features" not in _rules:
+        _reject_row_numbers(frames["the table"], features)
     ids, complete = [], []
     for place, frame in frames.items():
         ids.append(row_ids(place, frame, columns.id, filled[place]))
@@ -205,7 +208,6 @@ def dataset_from_dataframes(
             replace(fitted, raw=(trained, tested)),
             "none" if guesses else statistics,
             bounded=feature_bound is not None,
-            inferred=known.found,
         )
         batches = list(map(fitted.applied, inputs, (trained, tested)))
     else:
@@ -402,6 +404,18 @@ def _is_index_column(column: Any) -> bool:
     return numbers.dtype.kind in "iuf" and bool((np.diff(numbers) == 1).all())
 
 
+def _reject_row_numbers(frame: Any, features: Sequence[str]) -> None:
+    """Reject a feature from which a model could read the labels of a sorted table."""
+    for name in features:
+        if len(frame) >= _FEW and _is_index_column(frame[name]):
+            raise DataError(
+                "features: must be stated if a column only numbers the rows, as "
+                f"{validate.safe_repr(name)} does, got None; list the inputs with "
+                "features=[...], or name the records by that column with "
+                f"id={validate.safe_repr(name)}"
+            )
+
+
 def _resolve_columns(
     frame: Any, columns: ColumnRoles, *, by_id: bool
 ) -> tuple[ColumnRoles, list[str]]:
@@ -437,13 +451,6 @@ def _resolve_columns(
         names = [str(n) for n in frame.columns if n not in (*labels, *others)]
         if by_id:  # a saved index is no longer consecutive once a row is deleted
             names = [name for name in names if not is_unnamed(name)]
-        for name in names:
-            if len(frame) >= _FEW and _is_index_column(frame[name]):
-                _LOG.warning(
-                    "column %s only numbers the rows but is used as a feature; leave "
-                    "it out with features=[...], or name the records by it with id=",
-                    validate.safe_repr(name),
-                )
     else:
         names = [found(name, "features") for name in chosen]
     names = list(dict.fromkeys(names))

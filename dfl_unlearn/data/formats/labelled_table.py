@@ -23,6 +23,7 @@ from dfl_unlearn.data.labels import (
     targets_could_be_classes,
 )
 from dfl_unlearn.data.reading_rules import TableRule
+from dfl_unlearn.data.target_units import original_targets
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedFormatError
 
 _CSV = (".csv", ".tsv", ".txt", ".data", ".tab")
@@ -66,7 +67,8 @@ def table(
         id: Column that names each row's record, for ``ForgetRequest.records``. It is
             read as text and is no input. Rows with one id are held out together.
         test: A second table, which no peer trains on.
-        features: Input columns; None selects all other columns.
+        features: Input columns; None selects all other columns, and rejects one that
+            only numbers the rows.
         one_hot: String columns to one-hot encode; True selects all of them, but
             rejects a column of many different dates.
         missing: Whether rows with an empty cell raise an error or are dropped.
@@ -77,7 +79,10 @@ def table(
             deviation)}``, those of the ``train`` set, which only retraining can
             forget, or ``none``. Nothing is estimated from fewer than 5 rows.
             Unless gaps are imputed, a table of about unit scale stays as it is, and
-            so does one with a ``feature_bound``.
+            so does one with a ``feature_bound``. A regression's targets are treated
+            likewise, but scores keep the table's units. The targets stay as they are
+            for a model that needs them so: one with its own metric, with a loss of more
+            than the residual, or with outputs of a limited range or a large scale.
         num_classes: Number of classes, or 0 for regression; None infers it.
         classes: The labels in class order; None sorts them.
         test_share: Without ``test``, the fraction in [0, 1) to hold out from each
@@ -216,8 +221,8 @@ def _noting_task_from_spelling(dataset: Dataset, table: Any) -> Dataset:
         and Path(table).suffix.lower() in _CSV
         and dataset.labels_counted
         and not dataset.num_classes
-        and targets_could_be_classes(dataset.train.labels)
-        and targets_could_be_classes(dataset.test.labels)
+        and targets_could_be_classes(original_targets(dataset, dataset.train.labels))
+        and targets_could_be_classes(original_targets(dataset, dataset.test.labels))
     )
     if not spelled or dataset.condition is not None:  # already conditional
         return dataset

@@ -18,6 +18,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.subsampled_test_set import Rows, subsample_test_set
+from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import blas_report
 from dfl_unlearn.engine.config import SimulationConfig
@@ -122,7 +123,7 @@ def peer_scores(
     maximum number of samples, or ``all``) overrides.
     """
     test = subsample_test_set(data.test, data.n, rows)
-    return mean_scores(model, params, test, data.num_classes)
+    return mean_scores(model, params, test, data.num_classes, unit=error_unit(data))
 
 
 def scores_and_consensus_distance(
@@ -145,7 +146,7 @@ def scores_and_consensus_distance(
         rows = (None if last else arithmetic.get(CURVE)) or setup.config.evaluate_rows
         test = subsample_test_set(data.test, data.n, rows)
         score = remember_accuracy if last else mean_scores
-        scores = score(model, there, test, data.num_classes)
+        scores = score(model, there, test, data.num_classes, unit=error_unit(data))
     return scores, state.consensus_distance(left)
 
 
@@ -176,8 +177,9 @@ def local_test_scores(
             "data: must have a test set for each peer, got none; pass them as tests= "
             "to PeerData.from_tensors or from_datasets"
         )
+    unit = error_unit(data)
     found = [
-        mean_scores(model, params[i : i + 1], own, data.num_classes)[0]
+        mean_scores(model, params[i : i + 1], own, data.num_classes, unit=unit)[0]
         for i, own in enumerate(data.own_tests)
     ]
     return np.array(found)

@@ -14,6 +14,7 @@ from torch import Tensor
 from dfl_unlearn._core.arrays import as_float_inputs, raw_bytes
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.target_units import squared_errors
 from dfl_unlearn.engine.scoring.inference import (
     BLOCK_FLOATS,
     BLOCK_ROWS,
@@ -47,10 +48,19 @@ class SampleScorer:
     """
 
     def __init__(
-        self, model: FlatModel, rows: TensorBatch, *, classes: int, like: Tensor
+        self,
+        model: FlatModel,
+        rows: TensorBatch,
+        *,
+        classes: int,
+        like: Tensor,
+        unit: Tensor | None = None,
     ) -> None:
-        """Move the samples (at least one) to the device and dtype of ``like``."""
-        self._model, self._classes = model, classes
+        """Move the samples (at least one) to the device and dtype of ``like``.
+
+        ``unit`` is the data's ``error_unit``.
+        """
+        self._model, self._classes, self._unit = model, classes, unit
         self._inputs = rows.inputs.to(like.device)
         self._labels = rows.labels.to(like.device)
         self._layer: LinearLayer | None = None
@@ -85,7 +95,7 @@ class SampleScorer:
             elif self._model.reads_texts:
                 yield -out.double()
             else:
-                yield -mean_over_labels((out.double() - labels).square())
+                yield -mean_over_labels(squared_errors(out, labels, self._unit))
 
     def approximate_mean_scores(self, params: Tensor) -> NDArray[np.float64]:
         """Return each model's mean score; rounding may resolve a near tie differently.
@@ -128,6 +138,7 @@ def mean_scores(
     rows: TensorBatch,
     classes: int,
     *,
+    unit: Tensor | None = None,
     logits: dict[int, Tensor] | None = None,
 ) -> NDArray[np.float64]:
     """Return each peer's mean score, shape ``(N,)``; NaN if there are no samples.
@@ -137,7 +148,7 @@ def mean_scores(
     """
     if len(rows) == 0:
         return np.full(len(params), np.nan)
-    scoring = SampleScorer(model, rows, classes=classes, like=params)
+    scoring = SampleScorer(model, rows, classes=classes, like=params, unit=unit)
     logits = logits if len(params) <= scoring.block else None
     sums = []
     with phase("evaluating", len(params) * len(rows), unit="predictions") as progress:
@@ -150,12 +161,17 @@ def mean_scores(
 
 
 def remember_accuracy(
-    model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
+    model: FlatModel,
+    params: Tensor,
+    rows: TensorBatch,
+    classes: int,
+    *,
+    unit: Tensor | None = None,
 ) -> NDArray[np.float64]:
     """Return ``mean_scores``, and keep the result for ``remembered_evaluation``."""
     key = _content_key(params, rows, classes)
     if not key:
-        return mean_scores(model, params, rows, classes)
+        return mean_scores(model, params, rows, classes, unit=unit)
     logits: dict[int, Tensor] = {}
     size = len(params) * rows.labels.numel() * classes * params.itemsize
     wanted = logits if size <= _LOGIT_BYTES else None

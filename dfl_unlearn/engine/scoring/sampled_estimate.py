@@ -28,6 +28,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch, label_groups
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.subsampled_test_set import MOST, subsample_test_set
+from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE, curve_subset_size
 from dfl_unlearn.engine.scoring.inference import find_duplicate_models
@@ -74,13 +75,15 @@ def estimated_scores(
     draws = rng.numpy("data-split", who="evaluation")
     same, classes = find_duplicate_models(params), data.num_classes
     panel = draws.permutation(np.delete(same, list(left)))[:PANEL]
-    pool = subsample_test_set(data.test, PANEL, POOL)
-    ease = _panel_mean_scores(model, params, panel, pool=pool, classes=classes)
+    pool, unit = subsample_test_set(data.test, PANEL, POOL), error_unit(data)
+    ease = _panel_mean_scores(
+        model, params, panel, pool=pool, classes=classes, unit=unit
+    )
     rows = min(rows, len(pool))
     spaced = (np.arange(rows) * len(pool) + draws.integers(len(pool))) // rows
     chosen = np.lexsort((label_groups(pool.labels).numpy(), ease))[spaced]
     few = pool.take(chosen)
-    scoring = SampleScorer(model, few, classes=classes, like=params)
+    scoring = SampleScorer(model, few, classes=classes, like=params, unit=unit)
     block = scoring.block
     if params.device.type == "cpu":
         block = min(block, max(1, _IN_CACHE // params.shape[1]))
@@ -122,13 +125,16 @@ def _panel_mean_scores(
     *,
     pool: TensorBatch,
     classes: int,
+    unit: Tensor | None,
 ) -> NDArray[np.float64]:
     """Return the panel's mean score on each sample; peers may be repeated."""
     peers, times = np.unique(panel, return_counts=True)
     models, found = _select_params(params, peers), []
     step = max(ROWS, _IN_CACHE // pool.inputs[0].numel())
     for part in zip(pool.inputs.split(step), pool.labels.split(step), strict=True):
-        scoring = SampleScorer(model, TensorBatch(*part), classes=classes, like=params)
+        scoring = SampleScorer(
+            model, TensorBatch(*part), classes=classes, like=params, unit=unit
+        )
         found.append(torch.cat([scoring(m) for m in models.split(scoring.block)]))
     scores = torch.cat(found, dim=1).cpu().numpy()
     return np.asarray(np.average(scores, axis=0, weights=times))

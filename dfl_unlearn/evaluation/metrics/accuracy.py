@@ -6,9 +6,12 @@ that of the retrained model: a sample that resembles others stays predictable af
 perfect unlearning.
 """
 
+from functools import partial
+
 import torch
 from torch import Tensor
 
+from dfl_unlearn.data.target_units import error_unit, squared_errors
 from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
@@ -189,6 +192,4 @@ def _loss(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
 
 def _mse(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
     view.check_task(metric, classes=False)
-    return view.average(
-        rows, lambda outputs, labels: (outputs.double() - labels.double()).square()
-    )
+    return view.average(rows, partial(squared_errors, unit=error_unit(view.data)))

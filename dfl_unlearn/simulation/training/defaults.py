@@ -37,6 +37,7 @@ from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.ridge import RidgeHead
+from dfl_unlearn.simulation.training.scale_check import check_scale
 from dfl_unlearn.simulation.training.setting_keywords import (
     LOCAL_KEYWORDS,
     given_settings,
@@ -170,6 +171,10 @@ def default_training(
 ) -> SimulationConfig:
     """Return the settings of ``converging``, with a trainer that suits the network."""
     config = converging(data, model, **settings)
+    if all(
+        settings.get(name) is None for name in ("learning_rate", "optimizer", "local")
+    ):
+        check_scale(data, model, config)
     network = bind_topology_schedule(config, topology).schedule or topology
     is_chosen = settings.get("trainer") is not None or config.trainer != DSgd()
     has_mass = config.faults and config.faults.weight_policy == "push_sum"

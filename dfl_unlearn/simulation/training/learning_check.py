@@ -10,9 +10,10 @@ import numpy as np
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
-from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.data.target_units import target_variance
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.convergence_warnings import SHARE, format_score
+from dfl_unlearn.simulation.training.scale_check import input_size, scaling_remedy
 
 _log = logging.getLogger(__name__)
 
@@ -21,8 +22,7 @@ NOT_LEARNED = "not-learned"
 
 _LEAST_SAMPLES = 10  # in the test set, for any conclusion
 _STANDARD_ERRORS = 2.0  # a smaller lead over the constant answer may be chance
-_LARGE, _SMALL = 10.0, 0.01  # root mean square of the largest input
-_MOST_NUMBERS = 2**20  # of the test inputs whose size is measured
+_SMALL = 0.01  # root mean square of inputs that train too slowly
 
 
 def not_learned_note(run: TrainedRun) -> Note | None:
@@ -43,7 +43,7 @@ def not_learned_note(run: TrainedRun) -> Note | None:
         by_chance = _STANDARD_ERRORS * math.sqrt(constant * error / rows)
         measure, answer = "accuracy", "the most frequent class"
     elif run.score == "mse":
-        error = float(run.data.test.labels.double().var(dim=0, correction=0).mean())
+        error = target_variance(run.data, run.data.test.labels)
         constant = -error
         # An unrelated prediction has a correlation of about 1 / sqrt(rows) with the
         # targets, and explains at most its square of their variance.
@@ -59,10 +59,10 @@ def not_learned_note(run: TrainedRun) -> Note | None:
         f"not learned: its test {measure} is {format_score(run, score)}, and always "
         f"predicting {answer} gives {format_score(run, constant)}"
     )
-    if size := _unusual_input_size(run):
+    if 0 < (size := input_size(run.data, run.model)) < _SMALL:
         text = (
             f"The inputs are far from unit size (about {size:.3g}), and the run has "
-            f"{finding}. {_scaling_remedy(run)}."
+            f"{finding}; {scaling_remedy(run.data)}."
         )
     else:
         text = f"The run has {finding}. {_training_remedy(run)}."
@@ -89,28 +89,6 @@ def _accuracy_of_constant(run: TrainedRun) -> float:
     classes, sizes = np.unique(labels.numpy(), return_counts=True)
     held = sizes[~np.isin(classes, forgotten)]
     return float(held.max()) / len(labels) if len(held) > 1 else math.nan
-
-
-def _unusual_input_size(run: TrainedRun) -> float | None:
-    """Return the largest root mean square of a test input, if it is far from 1."""
-    data = run.data
-    inputs = data.test.inputs
-    # Bytes are scaled for the model, and the others may be indices.
-    has_indices = isinstance(run.model, ModelOnGraph) or data.layout is not None
-    if has_indices or data.extractor is not None or not inputs.is_floating_point():
-        return None
-    some = inputs[:: 1 + inputs.numel() // _MOST_NUMBERS].double()
-    size = float(some.square().mean(dim=0).max().sqrt())
-    return None if _SMALL <= size <= _LARGE else size
-
-
-def _scaling_remedy(run: TrainedRun) -> str:
-    if run.data.preprocessing is not None:
-        return 'Standardize the columns with statistics="test"'
-    return (
-        "Scale pixels to the range from 0 to 1 or pass them as uint8, and read a table "
-        "with PeerData.from_table, which standardizes its columns"
-    )
 
 
 def _training_remedy(run: TrainedRun) -> str:

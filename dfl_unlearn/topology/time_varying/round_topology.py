@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_array, csr_array
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.errors import InvalidTypeError, UnknownPeerError
+from dfl_unlearn.errors import InvalidTypeError, TopologyError, UnknownPeerError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import (
     Stochastic,
@@ -18,7 +18,6 @@ from dfl_unlearn.topology.mixing import (
     out_degree,
     stochastic_kind,
 )
-from dfl_unlearn.topology.readers.edge_arrays import warn_ambiguous_input
 
 Pairs: TypeAlias = NDArray[np.int64]
 Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[Any]
@@ -27,9 +26,10 @@ Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[A
 def as_edge_array(given: Any, n: int, where: str) -> Pairs:
     """Return the edges of a graph or a list, shape ``(E, 2)``, without self-loops."""
     if isinstance(given, nx.Graph) and has_fractional_weights(given):
-        warn_ambiguous_input(
-            "schedule: the edge weights of a round's graph are ignored; to mix by "
-            "them, give Topology.from_graph(graph, 'user'), or if it is disconnected "
+        raise TopologyError(
+            "schedule: a round's graph must have no mixing weights, got fractions as "
+            "edge weights; give only its edges, or to mix by the weights, give "
+            "Topology.from_graph(graph, 'user'), or if it is disconnected "
             "Topology(graph=graph_without_self_loops, weights=matrix, connected=False)"
         )
     try:

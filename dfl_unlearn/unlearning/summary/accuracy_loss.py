@@ -22,6 +22,7 @@ from torch import Tensor
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
+from dfl_unlearn.data.target_units import target_variance
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -256,7 +257,7 @@ class _LossCheck:
             return max(_POINTS, (_SAMPLES + 0.5) / self._sizes[-1])
         least = 0.0
         if self._run.score == "mse":
-            variance = self._probe.test.labels.numpy().var(axis=0).mean()
+            variance = target_variance(self._outcome.data, self._probe.test.labels)
             least = _NEGLIGIBLE_ERROR * variance
         return np.maximum(_RELATIVE * np.abs(scores), least)
 

@@ -27,6 +27,7 @@ from dfl_unlearn.data.stratified_samples import (
     stratified,
     triggered_samples,
 )
+from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
@@ -347,9 +348,11 @@ class ForgettingScores:
             ]
         else:
             groups = [(run.model, params[peers])]
-        classes = run.data.num_classes
+        classes, unit = run.data.num_classes, error_unit(source.data)
         with limited_threads(run.config.threads), on_run_device(run.config):
-            scores = [mean_scores(*group, samples, classes) for group in groups]
+            scores = [
+                mean_scores(*group, samples, classes, unit=unit) for group in groups
+            ]
         by_peer[peers] = np.concatenate(scores)
         if run.score in ("mse", "loss"):  # ``mean_scores`` negates errors
             return -by_peer

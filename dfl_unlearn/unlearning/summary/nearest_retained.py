@@ -15,6 +15,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.stratified_samples import stratified, stratified_index
+from dfl_unlearn.data.target_units import error_unit, squared_errors
 
 _NEIGHBOURS = 5
 _MOST_SAMPLES = 2048  # of each set
@@ -32,8 +33,9 @@ def contradicted_score(data: PeerData, forgotten: NDArray[np.bool_]) -> float:
     retain = TensorBatch(data.store.inputs[index], data.store.labels[index])
     if len(retain) < 10 * _NEIGHBOURS or len(forget) < _NEIGHBOURS:
         return math.nan
-    scores = _neighbour_scores(forget, retain)
-    control = _neighbour_scores(retain, retain, _related(data, index))
+    unit = error_unit(data)
+    scores = _neighbour_scores(forget, retain, unit)
+    control = _neighbour_scores(retain, retain, unit, _related(data, index))
     score = float(scores.mean())
     if data.num_classes:
         counts = retain.labels.bincount(minlength=data.num_classes).clamp_min(1)
@@ -64,7 +66,10 @@ def _related(data: PeerData, index: Tensor) -> Tensor:
 
 
 def _neighbour_scores(
-    samples: TensorBatch, retain: TensorBatch, excluded: Tensor | None = None
+    samples: TensorBatch,
+    retain: TensorBatch,
+    unit: Tensor | None,
+    excluded: Tensor | None = None,
 ) -> Tensor:
     """Return each sample's share of neighbours with its label, or its squared error."""
     inputs = (
@@ -75,5 +80,5 @@ def _neighbour_scores(
         distances[excluded] = math.inf
     labels = retain.labels[distances.topk(_NEIGHBOURS, largest=False).indices]
     if samples.is_regression:
-        return (labels.double().mean(dim=1) - samples.labels).square()
+        return squared_errors(labels.double().mean(dim=1), samples.labels, unit)
     return (labels == samples.labels[:, None]).double().mean(dim=1)

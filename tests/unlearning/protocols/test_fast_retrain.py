@@ -46,9 +46,9 @@ def test_the_result_is_bitwise_independent_of_the_forget_set(model, request_):
     inputs = DATA.store.inputs.clone()
     inputs[request_.resolve(DATA).mask(DATA)] *= -3
     other = replace(DATA, store=TensorBatch(inputs, DATA.store.labels))
+    protocol = FastRetrain(hops=30 if model == "mlp" else None)
     one, two = (
-        unlearn(trained(model, data), request_, FastRetrain(hops=30))
-        for data in (DATA, other)
+        unlearn(trained(model, data), request_, protocol) for data in (DATA, other)
     )
     assert not torch.equal(one.run.state.params, two.run.state.params)
     assert torch.equal(one.state.params, two.state.params)

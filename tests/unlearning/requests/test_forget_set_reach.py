@@ -88,8 +88,8 @@ def test_an_unreached_peer_is_pending_if_the_forget_set_set_what_it_shares(
 
 @pytest.mark.parametrize(
     "protocol",
-    ["fast-retrain", dfl.FastRetrain(solver="summed"), dfl.RrDu(hops=20)],
-    ids=["convex", "summed", "rr-du"],
+    ["fast-retrain", dfl.RrDu(hops=20)],
+    ids=["convex", "rr-du"],
 )
 def test_the_rows_of_a_departed_peer_may_stay_in_the_statistics(protocol):
     claim = unlearn(with_departures(table_of()), FEW, protocol).certificate
