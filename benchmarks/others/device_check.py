@@ -52,7 +52,6 @@ TRAININGS = {
 }
 SHORT = {
     "rr-du": {"hops": 8},
-    "fast-retrain": {"hops": 8},
     "fine-tune": {"rounds": 2},
     "langevin": {"epsilon": 8.0},
     "projected-ascent": {"steps": 3},

@@ -8,25 +8,20 @@ DEMO: Mapping[str, Any] = {
     "topology": {"use": "ring", "n": 8},
     "data": {
         "use": "digits",
-        "partition": {"use": "dirichlet", "alpha": 0.5},
         "backdoor": {
             "peer": 3,
             "fraction": 0.5,
             "target": 0,
-            "trigger": {"size": 2, "corner": "top-left"},
+            "trigger": {"size": 2},
         },
     },
     "model": {"use": "logistic"},
-    "training": {
-        "converge": True,
-        "rounds": 300,
-        "local": {"steps": 1, "learning_rate": 1.0},
-    },
+    "training": {"converge": True},
     "forget": [{"kind": "peer", "peer": 3}],
     "unlearning": [
         {"use": "newton-fisher"},
         {"use": "rr-du"},
-        {"use": "fine-tune", "rounds": 20},
+        {"use": "fine-tune"},
         {"use": "retrain"},
     ],
     "evaluation": {"optional": ["remaining-influence", "remaining-effect"]},

@@ -18,7 +18,7 @@ def demo_figures(folder: Path) -> tuple[Figure, Figure, Figure]:
     spread = plot(
         folder,
         "topology",
-        rounds=[1, 2, 3, 4, 300],
+        rounds=[1, 2, 3, 4, 1000],
         size=(9, 2.5),
         title="Training spreads the influence of peer 3's data",
     )
@@ -28,7 +28,7 @@ def demo_figures(folder: Path) -> tuple[Figure, Figure, Figure]:
         "unlearning",
         protocols=protocols,
         size=(9, 2.4),
-        title="Unlearning removes its backdoor, which fine-tuning only weakens",
+        title="Unlearning removes its backdoor, and fine-tuning removes most of it",
     )
     remaining = plot(
         folder,

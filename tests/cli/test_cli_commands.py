@@ -63,7 +63,7 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     trigger, test, guarantee = demo_columns(protocols)
     low, high = map(int, re.findall(r"(\d+) %", spread))
     assert 70 < low <= trigger["(before)"] <= high
-    assert 70 > trigger["fine-tune"] > 40
+    assert 15 > trigger["fine-tune"] > 5
     assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
     assert abs(test["newton-fisher"] - test["retrain"]) < 1
     assert guarantee == {
@@ -95,11 +95,10 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     ]
     # The terminal leaves out the notes, so none may cast doubt on its tables.
     notes = re.findall('class="remark">(.*?)<', page.split("<h2>Influence in")[0])
-    assert len(notes) == 4
-    assert "fine-tune forgot only in part" in notes[0]  # as the table shows
-    assert "remaining influence can exceed" in notes[1]  # only the report shows it
-    assert "rr-du erases" in notes[2]
-    assert "needs precomputation" in notes[3]
+    assert len(notes) == 3
+    assert "remaining influence can exceed" in notes[0]  # only the report shows it
+    assert "rr-du erases" in notes[1]
+    assert "needs precomputation" in notes[2]
     assert "Forgetting class 3" in page
 
 
@@ -147,7 +146,7 @@ def test_the_readme_s_picture_is_drawn_from_the_demo_s_run(finished):
     script = runpy.run_path(str(DOCS / "_site/demo_figure.py"))
     _, figure, remaining = script["demo_figures"](finished / "demo")
     means = dict(figure.frame().groupby("panel").value.mean().round(2))
-    assert means.pop("before") > means.pop("fine-tune") > 0.4
+    assert means.pop("before") > 0.7 > 0.15 > means.pop("fine-tune") > 0.05
     assert means == {"newton-fisher": 0, "rr-du": 0, "retrain": 0}
     left = remaining.frame().groupby("panel").value.mean()
     assert left["retrain"] == 0 < left["newton-fisher"] < 1e-3 < 0.5 < left["fine-tune"]
@@ -167,7 +166,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     lines = [line.split() for line in out.splitlines() if "  peer:5 " in line]
     told = ["0", "1", "0.5", "no", "limit", "certified"]  # unprotected, releases, ε
     (asked,) = {line[1] for line in lines if line[-6:] == told}
-    assert ["peer:5", asked, "peer:4,", "peer:6", "300", *told] in lines
+    assert ["peer:5", asked, "peer:4,", "peer:6", "1,000", *told] in lines
     assert ["peer:5", asked, "peer:0", "…", "public", "(6)", "0", *told] in lines
     assert call(*words, "--commit", "--no-reference") == 0
     assert "now holds the new state" in capsys.readouterr().out
@@ -191,12 +190,12 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
     assert call(*words, "--observer", "{peer:0,peer:2}", "--delta", "1e-6") == 0
     out = capsys.readouterr().out
     assert "ε (δ=1e-06)" in out
-    assert "{peer:0,peer:2}  300 " in out
+    assert "{peer:0,peer:2}  1,000 " in out
     assert "certified (same noise, counted once)" in out
     assert "have no ε guarantee and cannot be recalled" in out
     assert call(*words, "--observer", "peer:2", "--json") == 0
     (row,) = json.loads(capsys.readouterr().out)["r0.newton-fisher"]
-    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 300, 1)
+    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 1000, 1)
     assert row["epsilon"] == pytest.approx(1.0)
     assert row["status"] == "certified"
 
