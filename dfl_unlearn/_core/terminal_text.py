@@ -1,8 +1,9 @@
-"""Wrapping of text to the width of the terminal."""
+"""Wrapping of text to the width of the terminal, and alignment of columns."""
 
 import os
 import sys
 import textwrap
+from collections.abc import Collection, Iterable, Sequence
 
 from dfl_unlearn._core.validate import strip_control_chars
 
@@ -51,3 +52,12 @@ def wrap_indented(text: str, width: int | None) -> str:
         fits = len(line) <= width
         lines += [line] if fits else wrap_lines(line, later=indent, width=width)
     return "\n".join(lines)
+
+
+def aligned(rows: Iterable[Sequence[str]], right: Collection[int] = ()) -> list[str]:
+    """Return rows as lines of columns; those in ``right`` are aligned to the right."""
+    columns = []
+    for k, cells in enumerate(zip(*rows, strict=True)):
+        pad, width = str.rjust if k in right else str.ljust, max(map(len, cells))
+        columns.append([pad(cell, width) for cell in cells])
+    return ["  ".join(row).rstrip() for row in zip(*columns, strict=True)]

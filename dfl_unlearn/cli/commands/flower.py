@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.commands.report import write_flower_app_report
 from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs
 from dfl_unlearn.cli.output import (
@@ -151,9 +152,7 @@ def _print_app_results(view: "AppView") -> None:
 
 
 def _format_columns(rows: list[list[str]]) -> str:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ("   ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    return "\n".join(f"  {line}" for line in lines)
+    return "\n".join(f"  {line}" for line in aligned(rows))
 
 
 def _app_results_json(view: "AppView") -> dict[str, Any]:

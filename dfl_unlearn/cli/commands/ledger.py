@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.locate_and_run import find_run_folder
 from dfl_unlearn.cli.options import AsJson, Debug, RunName, Runs
 from dfl_unlearn.cli.output import common, print_even_if_quiet, print_info, print_json
@@ -171,9 +172,8 @@ def _print_pairwise(
         peers = row.observer if isinstance(row.observer, tuple) else [row.observer]
         epsilon = f"{round_up(row.epsilon, 4):g}"
         cells.append((colluding_observer_id(peers), str(row.hops), epsilon, row.bound))
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for line in cells:
-        print_even_if_quiet("  ".join(["", *map(str.ljust, line, widths)]).rstrip())
+    for line in aligned(cells):
+        print_even_if_quiet(f"  {line}")
     if len(cells) <= len(rows):
         print_info("The largest ε at each distance; --pairwise lists every peer.")
 

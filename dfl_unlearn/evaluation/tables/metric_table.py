@@ -22,6 +22,7 @@ from dfl_unlearn._core.key_value_format import (
     distinguishing_settings,
     distinguishing_settings_by_group,
 )
+from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.metrics import WORLDS, World
 from dfl_unlearn.evaluation.tables.before_after_summary import Summary, summarize_rows
@@ -286,15 +287,8 @@ class ResultsTable:
         blocks = self._warnings()
         for title, lines in self._summaries_by_title():
             cells = [_HEADER, *(line.texts() for line in lines)]
-            widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-            text = [
-                "  ".join(
-                    c.ljust(w) if k in _LEFT else c.rjust(w)
-                    for k, (c, w) in enumerate(zip(line, widths, strict=True))
-                ).rstrip()
-                for line in cells
-            ]
-            blocks.append("\n".join([title, *text]))
+            right = {*range(len(_HEADER))} - {*_LEFT}
+            blocks.append("\n".join([title, *aligned(cells, right)]))
         if self.notes:
             blocks.append("\n".join(map(validate.strip_control_chars, self.notes)))
         return "\n\n".join(blocks) or "no results"
