@@ -91,6 +91,10 @@ class ModelOnGraph(ModelWithData):
         """Return the model for ``PeerData.pooled``, with the edges between peers."""
 
     @abstractmethod
+    def divided(self, owner: Index) -> tuple[PeerData, "ModelOnGraph"]:
+        """Return the data and the model for other owners of the same graph's nodes."""
+
+    @abstractmethod
     def graph_fingerprint(self) -> str:
         """Return the SHA-256 of the graph."""
 

@@ -229,8 +229,7 @@ class GraphModel(ModelOnGraph):
     editing = (
         "you can clear the nodes, edges and features that graph requests name, the "
         "nodes of a forgotten peer, and the labels of other forgotten samples; you can "
-        "also delete such nodes, if all have names and features of their own, and the "
-        "others keep their owners"
+        "also delete such nodes, if all have names and features of their own"
     )
     uncut_edges: Index | None = None
     _class_conditions: tuple[Assumption, ...] = ()  # of the last request
@@ -306,6 +305,28 @@ class GraphModel(ModelOnGraph):
         model = self._on_remaining(replace(self.graph, edges=self.uncut_edges), ())
         model.cut_ratio = 0.0
         return model
+
+    def divided(self, owner: Index) -> tuple[PeerData, "GraphModel"]:
+        """Return the data and the GNN for other owners of the same graph's nodes."""
+        edges = self.graph.edges if self.uncut_edges is None else self.uncut_edges
+        is_cut = owner[edges[:, 0]] != owner[edges[:, 1]]
+        model = self._on_remaining(replace(self.graph, edges=edges[~is_cut]), ())
+        model.cut_ratio = float(is_cut.sum() / max(1, len(edges)))
+        model.made_for, model.uncut_edges = owner, edges
+        return model.peer_data(owner, int(owner.max()) + 1), model
+
+    def peer_data(self, owner: Index, peers: int) -> PeerData:
+        """Return each peer's training nodes as its samples, with the test nodes."""
+        graph = self.graph
+        held = [self.nodes(graph.train & (owner == k)) for k in range(peers)]
+        test = self.nodes(graph.test)
+        data = PeerData.from_tensors(
+            [(rows.inputs, rows.labels) for rows in held],
+            test=(test.inputs, test.labels),
+            num_classes=graph.num_classes,
+            name=graph.name,
+        )
+        return self.identified(replace(data, node_owner=owner))
 
     def _architecture(self) -> dict[str, object]:
         return {
