@@ -34,7 +34,7 @@ def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a run's manifest in the present format."""
     if stored.get("format") not in range(1, RELEASE):
         return stored
-    manifest = {"formats": {}, "ahead": 0} | stored
+    manifest: dict[str, Any] = {"formats": {}, "ahead": 0} | stored
     manifest |= {
         "format": RELEASE,
         "training": _training(stored["training"]),
@@ -86,7 +86,7 @@ def _rules(stored: dict[str, Any]) -> set[str]:
 
 def _data(stored: dict[str, Any]) -> dict[str, Any]:
     """Return the data entry, with the defaults that its recipe relies on."""
-    data = {"places": {}} | stored["data"]
+    data: dict[str, Any] = {"places": {}} | stored["data"]
     if "statistics" in data:
         data["statistics"] = _statistics(data["statistics"])
     if (recipe := data["recipe"]) is None:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
@@ -16,10 +17,8 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 def check_bounds(radius: float, **optional: float | None) -> None:
     """Check that the radius and each given bound are positive."""
-    validate.number(radius=radius, above=0)
-    for name, bound in optional.items():
-        if bound is not None:
-            validate.number(above=0, **{name: bound})
+    given: dict[str, Any] = {k: x for k, x in optional.items() if x is not None}
+    validate.number(above=0, radius=radius, **given)
 
 
 def loss_constants(

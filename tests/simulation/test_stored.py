@@ -240,7 +240,7 @@ def test_a_folder_that_is_no_run_is_named(tmp_path):
 @pytest.mark.parametrize(
     ("change", "error", "match"),
     [
-        (lambda m: m.update(format=99), StoreCorruptError, r"must be 1 to \d, got 99"),
+        (lambda m: m.update(format=99), StoreCorruptError, r"must be 1 to \d+, got 99"),
         (
             lambda m: m["noise_self_check"].__setitem__(3, "0x1p+0"),
             NoiseStreamChangedError,

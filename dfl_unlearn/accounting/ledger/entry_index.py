@@ -67,9 +67,9 @@ class EntryIndex:
         # A release's entries agree in stream and noise, so its first stands for all.
         first_at = self._of_release.get(new.release_id, ())[:1]
         owned = self.entries_of_owner(new.owner)
-        earlier = [self.entries[at] for at in first_at]
-        earlier += [old for old in owned if old.release_id == new.release_id]
-        for old in earlier:
+        prior = [self.entries[at] for at in first_at]
+        prior += [old for old in owned if old.release_id == new.release_id]
+        for old in prior:
             if (
                 old.stream != new.stream
                 or _noise_parameters(old.mechanism) != _noise_parameters(new.mechanism)

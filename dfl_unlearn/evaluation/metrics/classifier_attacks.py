@@ -141,10 +141,10 @@ def mia_update(view: EvaluationView) -> Tensor:
     rows, before = matched_nonmembers(view), view.at("before")
     old = matched_nonmembers(before)  # the same samples, as those models take them
 
-    def distances(batch: TensorBatch, earlier: TensorBatch) -> Floats:
+    def distances(batch: TensorBatch, prior: TensorBatch) -> Floats:
         found = [
             np.linalg.norm(
-                softmax(view.logits(batch, i)) - softmax(before.logits(earlier, i)),
+                softmax(view.logits(batch, i)) - softmax(before.logits(prior, i)),
                 axis=1,
             )
             for i in range(view.n)

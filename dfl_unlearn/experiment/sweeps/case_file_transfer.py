@@ -62,13 +62,13 @@ def unpack_case(root: Path, name: str, files: Files) -> None:
                     data, private = content
                     create_new_file(place, data, private=private, durable=False)
             flush_tree(draft)
-            earlier = quarantine_folder(folder)
+            prior = quarantine_folder(folder)
             draft.rename(folder)
         finally:
             shutil.rmtree(draft, ignore_errors=True)
         sync_folder(folder.parent)
-        if earlier is not None:
-            shutil.rmtree(earlier)
+        if prior is not None:
+            shutil.rmtree(prior)
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

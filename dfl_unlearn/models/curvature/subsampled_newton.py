@@ -104,8 +104,8 @@ def subsampled_newton_minimize(
 
 
 def _progresses(norms: list[float]) -> bool:
-    earlier = min(norms[:-_PATIENCE], default=math.inf)
-    halved = min(norms) <= earlier / 2
+    prior = min(norms[:-_PATIENCE], default=math.inf)
+    halved = min(norms) <= prior / 2
     return halved and 0 < norms[-1] < math.inf and len(norms) <= _MOST_STEPS
 
 

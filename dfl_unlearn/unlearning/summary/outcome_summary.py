@@ -60,8 +60,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     if outcome.chosen:
         facts["protocol"] += f" (chosen: {format_settings_line(outcome.chosen)})"
     if (before := run.privacy) is not None:
-        earlier = f"ε was {format_epsilon(before.epsilon)}"
-        facts["privacy"] = f"each retained sample: {outcome.privacy}; {earlier}"
+        prior = f"ε was {format_epsilon(before.epsilon)}"
+        facts["privacy"] = f"each retained sample: {outcome.privacy}; {prior}"
     if outcome.status != "complete":
         facts["status"] = outcome.status.replace("_", " ")
         if outcome.pending:

@@ -191,8 +191,8 @@ def panels_by_round(
     wanted = {*range(most), *spaced} if rounds is None else {*rounds}
     values, last = metric_by_round(final.outcome, metric, wanted)
     if rounds is None:
-        earlier = [t for t in values if t < last]
-        rounds = [earlier[k] for k in evenly_spaced_indices(len(earlier), most)]
+        prior = [t for t in values if t < last]
+        rounds = [prior[k] for k in evenly_spaced_indices(len(prior), most)]
     elif missing := wanted - values.keys():
         raise InvalidArgumentError(
             f"rounds: must be among the {last} rounds of {final.name}, got "
