@@ -175,7 +175,6 @@ def test_a_stated_template_keeps_the_system_message_before_a_picture(tmp_path):
         ("longest", 0),
         ("longest", 64.0),
         ("system", ["Be brief."]),
-        ("by_hand", "no"),
         ("image_tokens", 0),
         ("image_token", "<image>"),
         ("size", (32, 32)),

@@ -47,11 +47,11 @@ def requests_with_seeded_noise(ledger: PrivacyLedger) -> tuple[str, ...]:
 
 def reject_secure_after_seeded(run: TrainedRun, request: ResolvedRequest) -> None:
     """Reject secure noise after noise that can be recomputed from the seed."""
-    earlier = requests_with_seeded_noise(run.ledger)
-    if earlier:
+    prior = requests_with_seeded_noise(run.ledger)
+    if prior:
         raise InsecureNoiseError(
             f"noise_mode: must be 'simulated' for request {request.request_id}, got "
-            f"'secure' after {len(earlier)} with simulated noise ({earlier[0]}), "
+            f"'secure' after {len(prior)} with simulated noise ({prior[0]}), "
             "which can be recomputed from the seed; nothing was sent: use secure "
             "noise in a run without such releases"
         )

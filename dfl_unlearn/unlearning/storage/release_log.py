@@ -132,8 +132,8 @@ class FolderOutbox:
                 for place in sorted(places)
                 if place.name != name and (place / RELEASES).is_file()
             ]
-        for earlier in self._repeated:
-            stored = earlier.kept(entry)
+        for prior in self._repeated:
+            stored = prior.kept(entry)
             if stored is not None and relative_distance(value, stored) <= TOLERANCE:
                 return stored.to(value)
         return value
