@@ -16,13 +16,11 @@ def load_table_with_recipe(
     peer: str | int | None,
     peers: int | None,
     partition: str,
-    split: Mapping[str, Any],
+    partition_options: Mapping[str, Any],
     seed: int,
     **options: Any,
 ) -> tuple[Dataset, int, dict[str, Any] | None]:
     """Return the dataset, the number of peers, and the recipe if it came from files.
-
-    ``split`` holds the options of the partition.
 
     Raises:
         InvalidArgumentError: Unless exactly one of ``peer`` and ``peers`` is given.
@@ -44,6 +42,6 @@ def load_table_with_recipe(
             "partition": partition,
             "seed": seed,
             "dataset_options": fields,
-            **split,
+            **partition_options,
         }
     return dataset, count, recipe

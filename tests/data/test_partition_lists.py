@@ -69,7 +69,7 @@ def test_the_indices_of_a_table_are_its_rows(caplog):
     table = pd.DataFrame({"x": np.arange(40.0), "y": np.arange(40) % 2})
     lists = [range(39, 19, -1), range(20)]
     options = {"peers": 2, "partition": "lists", "partition_options": {"lists": lists}}
-    data = PeerData.from_table(table, "y", statistics="none", **options)
+    data = PeerData.from_table(table, "y", features=["x"], statistics="none", **options)
     for peer, rows in enumerate(lists):
         trained = [row for row in rows if not data.held_out[row]]
         assert data.local(peer).inputs[:, 0].tolist() == trained
