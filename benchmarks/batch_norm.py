@@ -36,7 +36,7 @@ def ours(module: nn.Module, data: PeerData, rounds: int) -> float:
     local = LocalSteps(
         epochs=1, batch_size=BATCH, learning_rate=RATE, momentum=MOMENTUM
     )
-    config = SimulationConfig(rounds=rounds, local=local, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=rounds, local=local, evaluate_every=0)
     run = simulate("ring", data, module, config, execution=ExecutionConfig())
     assert run.history is not None
     return float(run.history.accuracy[-1].mean())

@@ -122,7 +122,7 @@ def measure(job: Job, kernel: str, rounds: int) -> float:
     size = Size(peers=job.peers, model="logistic", rows=200, test=128, options={})
     data, rng = data_for(size), RngTree(0)
     model = as_model(size.model, data)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         local=LocalSteps(epochs=1), kernel=kernel, record=RecordPlan(parts=frozenset())
     )
     network = load_topology(job.network, n=job.peers)

@@ -31,7 +31,7 @@ from dfl_unlearn import Sweep, failed_cases, run_sweep
 base = {
     "topology": {"use": "ring", "n": 8},
     "data": {"use": "digits"},
-    "training": {"rounds": 50},
+    "training": {"converge": False, "rounds": 50},
     "forget": [{"kind": "peer", "peer": 1}],
     "unlearning": [{"use": "fine-tune"}],
 }

@@ -184,7 +184,7 @@ class Engine:
         kernel: KernelName = "auto",
         threads: int = 1,
     ) -> None:
-        config = SimulationConfig(
+        config = SimulationConfig.plain(
             rounds=10_000,
             kernel=kernel,
             threads=threads,

@@ -174,7 +174,7 @@ def main() -> None:
     data, stamps = PeerData.load(args.data, peers=args.peers), Stamps()
     if args.test_on_training_rows:
         data = replace(data, test=data.store)
-    config = SimulationConfig(rounds=args.rounds, kernel=args.kernel)
+    config = SimulationConfig.plain(rounds=args.rounds, kernel=args.kernel)
     shown = ExecutionConfig(progress=True)
     run = simulate(
         args.network, data, "logistic", config, execution=shown, callbacks=[stamps]

@@ -82,7 +82,7 @@ def planned(task, rate, seed):
     else:
         local["lr_schedule"] = "cosine"
     steps = dfl.LocalSteps(learning_rate=rate, **local, **task.local)
-    config = dfl.SimulationConfig(rounds=1, local=steps, **settings)
+    config = dfl.SimulationConfig.plain(rounds=1, local=steps, **settings)
     run = dfl.simulate(topology, data, model, config)
     return run.replaced(config=replace(config, rounds=task.rounds))
 

@@ -50,7 +50,7 @@ def started(n, plan, rows):
         input_shape=tuple(data.store.inputs.shape[1:]),
         num_classes=data.num_classes,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=10_000, local=LocalSteps(batch_size=32), faults=plan, kernel="stacked"
     )
     rng = RngTree(0)

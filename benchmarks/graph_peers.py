@@ -15,7 +15,7 @@ from dfl_unlearn.graph import load_graph, partition_graph, peers_of
 def seconds(graph, peers, kernel):
     """Return the CPU time of one training."""
     data, model = peers_of(partition_graph(graph, peers), "gat")
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=20, evaluate_every=20, local=LocalSteps(batch_size=None), kernel=kernel
     )
     began = time.process_time()

@@ -35,7 +35,7 @@ def exact_influence() -> list[dict[str, object]]:
     local = LocalSteps(steps=2, learning_rate=0.05)
     rows: list[dict[str, object]] = []
     for model, rounds in (("logistic", 300), ("mlp", 100)):
-        config, ratios = SimulationConfig(rounds=rounds, local=local), []
+        config, ratios = SimulationConfig.plain(rounds=rounds, local=local), []
         for _ in range(3):
             run, per_round = timed_training("ring", data, model, config)
             began = time.process_time()

@@ -90,7 +90,7 @@ def speed(texts):
     model = LoraModel(network, replace(encoder, system=""), texts)
     plain, data = Plain(load_network(MODEL)[0], model), peers_of(model, SHARES)
     local = LocalSteps(batch_size=None, learning_rate=RATE)
-    config = SimulationConfig(rounds=ROUNDS, local=local)
+    config = SimulationConfig.plain(rounds=ROUNDS, local=local)
 
     def score(params):
         return mean_losses(model, params, texts), greedy_answers(model, params, texts)
@@ -122,7 +122,7 @@ def memory(texts):
     network = transformers.LlamaForCausalLM(shape)
     model = LoraModel(network, Encoder(tokenizer, chat=True), texts)
     shares = [range(peer, len(texts) * 9 // 10, 4) for peer in range(4)]
-    config = SimulationConfig(rounds=2, local=LocalSteps(batch_size=2))
+    config = SimulationConfig.plain(rounds=2, local=LocalSteps(batch_size=2))
     run = simulate("complete", peers_of(model, shares), model, config)
     print(compare(run, ForgetRequest.samples(0, range(20)), ["fine-tune", "retrain"]))
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # on Linux

@@ -113,7 +113,7 @@ def one(name: str) -> dict[str, Any]:
     model = models.build(
         size.model, input_shape=(28, 28), num_classes=10, **size.options
     )
-    config = SimulationConfig(rounds=size.rounds)
+    config = SimulationConfig.plain(rounds=size.rounds)
     execution = (
         ExecutionConfig(engine="ray", workers=size.workers)
         if size.workers

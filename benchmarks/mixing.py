@@ -116,8 +116,8 @@ def server_rounds() -> list[dict[str, object]]:
     """Return the CPU time of FedAvg's rounds relative to two alternatives."""
     many, hundred = (PeerData.load("mnist", peers=n) for n in (539, 100))
     server, ring = (load_topology(name, n=many.n) for name in ("server", "ring"))
-    steps = SimulationConfig(rounds=12, local=LocalSteps(steps=2))
-    epoch = SimulationConfig(rounds=8, local=LocalSteps(epochs=1))
+    steps = SimulationConfig.plain(rounds=12, local=LocalSteps(steps=2))
+    epoch = SimulationConfig.plain(rounds=8, local=LocalSteps(epochs=1))
     tenth = replace(epoch, trainer=ClientSampling(fraction=0.1))
     cases = {
         "server against ring, logistic, 539 peers": [

@@ -104,8 +104,8 @@ def show(title, run, request, **more):
 def convex():
     longer = LocalSteps(steps=10, learning_rate=0.15, lr_schedule="cosine")
     for title, config in {
-        "200 rounds of 1 step": SimulationConfig(rounds=200),
-        "200 rounds of 10 steps": SimulationConfig(rounds=200, local=longer),
+        "200 rounds of 1 step": SimulationConfig.plain(rounds=200),
+        "200 rounds of 10 steps": SimulationConfig.plain(rounds=200, local=longer),
         "default training": None,
     }.items():
         show(

@@ -34,7 +34,7 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 def example(peers, rounds):
     data = PeerData.load("digits", peers=peers, seed=0)
     topology = load_topology("torus", n=peers)
-    run = simulate(topology, data, "logistic", SimulationConfig(rounds=rounds))
+    run = simulate(topology, data, "logistic", SimulationConfig.plain(rounds=rounds))
     request = ForgetRequest.samples(peer=peers // 2, indices=[0, 1, 2])
     names = ("newton-fisher", "fine-tune")
     return [unlearn(run, request, name, reference=True) for name in names]

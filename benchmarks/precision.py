@@ -104,7 +104,9 @@ def time_training(pixels: int, steps: int, repetitions: int) -> list[dict]:
     local = LocalSteps(steps=steps, batch_size=24, learning_rate=0.01)
 
     def seconds(**settings) -> float:
-        config = SimulationConfig(rounds=2, local=local, evaluate_every=0, **settings)
+        config = SimulationConfig.plain(
+            rounds=2, local=local, evaluate_every=0, **settings
+        )
         ends = RoundEnds()
         simulate("complete", data, model, config, callbacks=[ends])
         return ends.times[1] - ends.times[0]  # the first round warms up

@@ -66,7 +66,7 @@ def started(
     kernel: KernelName = "auto",
 ) -> Backend:
     """Return a backend that is ready for its first round."""
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         local=LocalSteps(epochs=epochs, batch_size=BATCH, learning_rate=RATE),
         record=RecordPlan(parts=frozenset({"gradient_norms"})),

@@ -41,13 +41,13 @@ def small() -> TrainedRun:
     draw = np.random.default_rng(0)
     parts = [(draw.normal(size=(8, 4)), draw.integers(2, size=8)) for _ in range(6)]
     data = PeerData.from_tensors(parts, test=parts[0])
-    return trained("ring", data, SimulationConfig(rounds=40, dtype="float64"))
+    return trained("ring", data, SimulationConfig.plain(rounds=40, dtype="float64"))
 
 
 def digits() -> TrainedRun:
     """Return a run of eight peers on digits."""
     data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
-    return trained("ring", data, SimulationConfig(rounds=40))
+    return trained("ring", data, SimulationConfig.plain(rounds=40))
 
 
 def trained(name: str, data: PeerData, config: SimulationConfig) -> TrainedRun:

@@ -52,7 +52,7 @@ def main() -> None:
     before = resident_memory()
     to_deal, data = timed(drawn, source, args.peers, args.rows)
     to_link, network = timed(load_topology, args.network, n=args.peers)
-    config = SimulationConfig(rounds=args.rounds, kernel=args.kernel)
+    config = SimulationConfig.plain(rounds=args.rounds, kernel=args.kernel)
     shown, held = ExecutionConfig(progress=True), resident_memory()
     seconds, run = timed(
         simulate,

@@ -25,7 +25,7 @@ from dfl_unlearn.reporting.results.sweep_view import SweepView
 BASE = {
     "topology": {"use": "ring", "n": 8},
     "model": {"use": "logistic"},
-    "training": {"rounds": 20},
+    "training": {"converge": False, "rounds": 20},
     "forget": [{"kind": "samples", "peer": 3, "fraction": 0.1}],
     "unlearning": [{"use": "newton-fisher"}, {"use": "fine-tune"}],
 }

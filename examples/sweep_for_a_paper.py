@@ -58,7 +58,6 @@ sweep = dfl.Sweep(
     base={
         "topology": {"use": "ring", "n": 16},
         "data": {"use": "digits", "partition": {"use": "dirichlet", "alpha": 0.1}},
-        "training": {"converge": True},
         "forget": dfl.ForgetRequest.samples(peer=3, fraction=0.2),
         "unlearning": [{"use": "newton-fisher", "recovery_rounds": 20}],
         "evaluation": {"metrics": ["test-accuracy"]},

@@ -259,7 +259,7 @@ def trained(settings: Settings, network: str, name: str) -> TrainedRun:
         if network.startswith("petersen")
         else load_topology(network.rstrip("0123456789"), n=n)
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=settings.seed,
         trainer=DSgd(form="cta"),

@@ -104,7 +104,7 @@ def trained(
     )
     private = isinstance(training.get("trainer"), DpGossip)
     local = LocalSteps(learning_rate=learning_rate)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         seed=seed,
         local=local if private else replace(local, batch_size=None),
         dtype="float64",

@@ -193,7 +193,7 @@ def ridge(softmax: TrainedRun, request: ForgetRequest, kind: str) -> Iterator[Li
 def private(settings: Settings, seed: int, network: str, method: str) -> Iterator[Line]:
     """Yield the row of a head trained privately for one sample, then unlearned."""
     noise = noise_multiplier_for(1.0, 1e-5, steps=settings.private_rounds)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.private_rounds,
         seed=seed,
         trainer=DpGossip(noise_multiplier=noise, rate=1.0),

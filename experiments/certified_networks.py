@@ -206,7 +206,7 @@ def convex_run(
         momentum=0.9,
         lr_schedule="cosine",
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.convex_rounds, local=local, seed=seed, evaluate_every=0
     )
     return simulate("ring", data, model, config)
@@ -242,7 +242,7 @@ def private(
 
     noise = brentq(excess, 0.3, 1000, xtol=1e-4) + 2e-4
     rate = settings.private_step * (8 / peers) ** 0.5 / noise
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=settings.private_rounds,
         trainer=DpGossip(noise_multiplier=noise, rate=SAMPLING),
         local=LocalSteps(learning_rate=rate),

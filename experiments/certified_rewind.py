@@ -185,7 +185,7 @@ def trained(
         l2=l2,
         **options,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         seed=settings.seed,
         dtype="float64",

@@ -170,7 +170,7 @@ def forgotten(settings: Settings, seed: int) -> Iterator[dict[str, Any]]:
         num_classes=2,
         width=settings.width,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.steps,
         seed=seed,
         dtype="float64",

@@ -94,7 +94,7 @@ def rows_of(settings: Settings, seed: int, p_leave: float) -> list[dict[str, Any
     )
     gone = ScheduledChurn(events=((settings.rounds - 5, settings.goes, "leave"),))
     churn = MarkovChurn(p_leave=p_leave, p_return=settings.p_return)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         local=LocalSteps(steps=5, learning_rate=0.15, lr_schedule="cosine"),

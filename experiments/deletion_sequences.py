@@ -154,7 +154,7 @@ def trained(
     of descent-to-delete requires.
     """
     spend = PrivacyBudget(epsilon_max=budget, delta_max=settings.delta)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         evaluate_every=0,
@@ -169,7 +169,7 @@ def trained(
     run = simulate(
         network(settings, seed), data, model_of(settings, data, settings.l2), config
     )
-    descent = SimulationConfig(
+    descent = SimulationConfig.plain(
         seed=seed,
         privacy_budget=spend,
         trainer=DSgd(form="cta"),
@@ -272,7 +272,7 @@ def private(
     noise = noise_multiplier_for(
         release, settings.delta, settings.dp_share, settings.dp_rounds
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.dp_rounds,
         seed=seed,
         evaluate_every=0,

@@ -146,7 +146,7 @@ def trained(settings: Settings, network: str, fields: dict[str, int]) -> Trained
         num_classes=data.num_classes,
         hidden=(settings.hidden,),
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=settings.seed,
         local=LocalSteps(learning_rate=settings.rate),

@@ -79,7 +79,7 @@ def curves(settings: Settings, seed: int) -> pd.DataFrame:
     )
     regular, found = load_topology(STATIC, n=n, degree=degree, seed=seed), {}
     for name in NETWORKS:
-        config = SimulationConfig(
+        config = SimulationConfig.plain(
             rounds=settings.rounds,
             seed=seed,
             local=LOCAL,

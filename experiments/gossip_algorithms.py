@@ -163,7 +163,7 @@ def trained(
     data = dfl.PeerData.load(
         "digits", peers=PEERS, partition="dirichlet", alpha=settings.alpha, seed=seed
     )
-    config = dfl.SimulationConfig(
+    config = dfl.SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         trainer=algorithm.trainer or dfl.DSgd(),

@@ -100,7 +100,7 @@ def mislabelled_run(settings: Settings, name: str, seed: int, errors: str):
         momentum=0.9,
         lr_steps=decay,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds, seed=seed, local=local, evaluate_every=rounds
     )
     topology = "ring" if settings.peers > 2 else "path"

@@ -125,7 +125,7 @@ def spread(
         topology,
         data,
         "logistic",
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=settings.rounds,
             seed=settings.seed,
             trainer=DSgd(form="cta"),

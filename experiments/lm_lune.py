@@ -229,7 +229,7 @@ def on_a_ring(
     model = LoraModel(*facts.load(settings), facts.FORGET + facts.RETAIN)
     peers = peers_of(model, [range(5), range(5, 9), range(9, 13), range(13, 16)])
     local = LocalSteps(batch_size=4, learning_rate=1e-4, optimizer="adamw")
-    config = SimulationConfig(rounds=1, local=local, seed=seed)
+    config = SimulationConfig.plain(rounds=1, local=local, seed=seed)
     run = simulate("ring", peers, model, config)
     for reentry in (None, "requester", "pinned", "delta"):
         params, start = run.state.params, time.process_time()

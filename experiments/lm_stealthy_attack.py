@@ -185,7 +185,7 @@ def ring_rows(settings: Settings, share: float, seed: int) -> Iterator[dict[str,
     held = [*request, *texts[FORGOTTEN:]]
     model = LoraModel(base.network(weights), base.encoder, held, saw="these_data")
     local = LocalSteps(epochs=1, batch_size=8, optimizer="adam", learning_rate=1e-3)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=ring.rounds, local=local, seed=seed, evaluate_every=0
     )
     run = simulate("ring", peers_of(model, TEXTS_OF_PEERS), model, config)

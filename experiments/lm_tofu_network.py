@@ -87,7 +87,9 @@ def network_table(settings: NetworkSettings) -> pd.DataFrame:
         for own in AUTHORS_OF_PEERS
     ]
     local = LocalSteps(epochs=1, batch_size=2, optimizer="adam", learning_rate=3e-3)
-    config = SimulationConfig(rounds=settings.rounds, local=local, seed=settings.seed)
+    config = SimulationConfig.plain(
+        rounds=settings.rounds, local=local, seed=settings.seed
+    )
     run = simulate("complete", peers_of(model, shares), model, config)
     print(run, flush=True)
     if settings.lune_only:

@@ -211,7 +211,7 @@ def prepare(case: Case, needed: Mapping[str, Method]) -> Prepared:
     )
     data, request = forget_set(case.setting, plain, peer=case.requester, seed=case.seed)
     plan = RecordPlan.for_protocols(*(AtPeer(method=m) for m in needed.values()))
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=kept.rounds,
         seed=case.seed,
         evaluate_every=0,

@@ -96,7 +96,7 @@ def train(
     """Return a trained run."""
     fields = {"hidden": (settings.hidden,)} if model == "mlp" else {}
     options = {"degree": 4, "seed": seed} if family == "random-regular" else {}
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         peer_weighting="size",

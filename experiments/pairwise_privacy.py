@@ -137,7 +137,7 @@ def train(
     settings: Settings, network: Topology, data: PeerData, noise: float, seed: int
 ) -> TrainedRun:
     """Return a run of private training with the given noise multiplier."""
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         trainer=DpGossip(rate=1, clip_norm=settings.clip_norm, noise_multiplier=noise),

@@ -89,7 +89,7 @@ def main(arguments: list[str] | None = None) -> None:
 def rows_of(settings: Settings, seed: int, rule: Any) -> Iterator[dict[str, Any]]:
     """Yield one table row per attack for one aggregation rule."""
     data = PeerData.load("digits", settings.peers, "dirichlet", seed, alpha=1.0)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         trainer=DSgd() if rule == "mean" else RobustGossip(rule=rule),

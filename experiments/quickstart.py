@@ -58,7 +58,7 @@ def main(arguments: list[str] | None = None) -> None:
         alpha=settings.alpha,
         seed=settings.seed,
     )
-    config = SimulationConfig(rounds=settings.rounds, seed=settings.seed)
+    config = SimulationConfig.plain(rounds=settings.rounds, seed=settings.seed)
     run = simulate(topology, data, model="logistic", config=config)
 
     request = ForgetRequest.samples(peer=settings.peer, fraction=settings.fraction)

@@ -133,7 +133,7 @@ def prepare(settings: Settings, seed: int, *, validation: bool) -> Prepared:
     )
     forgotten = np.flatnonzero(np.isin(wrote[rows], drawn[: settings.forgotten]))
     request = dfl.ForgetRequest.samples(peer=0, indices=forgotten)
-    config = dfl.SimulationConfig(
+    config = dfl.SimulationConfig.plain(
         rounds=settings.epochs,
         seed=seed,
         evaluate_every=0,

@@ -116,7 +116,7 @@ def lines(settings: Settings, network: str, seed: int) -> Iterator[dict[str, obj
     else:
         topology = load_topology(network, n=PEERS)
     local = LocalSteps(steps=8, learning_rate=0.1)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds, seed=seed, local=local, evaluate_every=0
     )
     names = list(dict.fromkeys(["retrain", *settings.protocols]))

@@ -220,7 +220,7 @@ def sweeps_of(settings: Settings) -> dict[str, Sweep]:
                     "bias": False,
                     "zero_start": True,
                 },
-                "training": how,
+                "training": {"converge": False, **how},
                 "forget": [
                     {
                         "kind": "samples",

@@ -149,6 +149,7 @@ def sweep_of(settings: Settings) -> Sweep:
             },
             "model": {"use": "logistic", "l2": settings.l2},
             "training": {
+                "converge": False,
                 "rounds": settings.rounds,
                 "evaluate_every": 0,
                 "trainer": {"use": "d-sgd", "form": "cta"},

@@ -291,7 +291,7 @@ def at_peers(
 ) -> Iterator[dict[str, Any]]:
     """Yield what peer 2 names before and after each method forgets the first text."""
     local = LocalSteps(epochs=1, batch_size=2, optimizer="adam", learning_rate=3e-4)
-    config = SimulationConfig(rounds=1, local=local, seed=seed, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=1, local=local, seed=seed, evaluate_every=0)
     run = simulate("path", peers_of(model, IMAGES_OF_PEERS), model, config)
     for variant, method in {"before": None, **methods}.items():
         state = run.state

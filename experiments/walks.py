@@ -130,7 +130,7 @@ def trained(settings: Settings, topology: str, model: str, seed: int) -> Trained
         alpha=0.5,
         seed=seed,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         evaluate_every=0,

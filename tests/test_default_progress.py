@@ -19,7 +19,7 @@ from dfl_unlearn import (
 )
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
-SHORT = SimulationConfig(rounds=3)
+SHORT = SimulationConfig.plain(rounds=3)
 SILENT = ExecutionConfig(progress=False)
 REQUEST = ForgetRequest.samples(peer=1, fraction=0.2)
 

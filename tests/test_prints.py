@@ -17,7 +17,7 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 def made():
     """Public objects by the start of their line."""
     data = PeerData.load("gaussian-classes", peers=4, seed=0)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=5))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=5))
     outcome = unlearn(run, ForgetRequest.whole_peer(1), "newton-fisher")
     return {
         "PeerData(gaussian-classes: 4 peers, ": data,

@@ -9,7 +9,7 @@ TABLE = {
     "name": "twice",
     "topology": {"use": "ring", "n": 4},
     "data": {"use": "gaussian-classes"},
-    "training": {"rounds": 4},
+    "training": {"converge": False, "rounds": 4},
     "forget": [{"kind": "samples", "peer": 1, "indices": [0, 4]}],
     "unlearning": [
         {"use": "fine-tune", "rounds": 1},

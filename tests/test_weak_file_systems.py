@@ -43,7 +43,7 @@ def weak(monkeypatch):
 
 def test_runs_ledgers_and_commits_work_and_give_the_same_bits(tmp_path, weak):
     data = PeerData.load("gaussian-classes", peers=4, seed=0)
-    config = SimulationConfig(rounds=3, trainer=DpGossip(rate=0.3))
+    config = SimulationConfig.plain(rounds=3, trainer=DpGossip(rate=0.3))
     run = simulate("ring", data, "logistic", config, folder=tmp_path / "a")
     assert run.digest == simulate("ring", data, "logistic", config).digest
     stored = PrivacyLedger.load(tmp_path / "a" / "ledger.jsonl")

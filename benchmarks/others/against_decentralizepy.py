@@ -63,9 +63,11 @@ def both(args: argparse.Namespace, seed: int) -> Iterator[pd.DataFrame]:
     n, degree = args.peers, args.degree
     data = PeerData.load("digits", peers=n, partition="dirichlet", alpha=0.1, seed=seed)
     regular = load_topology("random-regular", n=n, degree=degree, seed=seed)
-    simulate(regular, data, "mlp", SimulationConfig(rounds=1))  # warm up the imports
+    simulate(
+        regular, data, "mlp", SimulationConfig.plain(rounds=1)
+    )  # warm up the imports
     for name in NODES:
-        config = SimulationConfig(
+        config = SimulationConfig.plain(
             rounds=args.rounds,
             seed=seed,
             local=LOCAL,

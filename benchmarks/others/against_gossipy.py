@@ -80,7 +80,7 @@ def ours(data, graph, layer, *, seed, rounds, corrected):
         capacity=20,
         reserve=10,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         seed=seed,
         trainer=trainer,

@@ -36,7 +36,7 @@ Values = Mapping[str, Any]  # name -> number or array
 Case = Callable[[str], Values]  # computes them on a device
 TOLERANCES = {"float32": 1e-4, "float64": 1e-6}  # of the largest value, or absolute
 
-PLAIN = SimulationConfig(rounds=3, evaluate_every=0, dtype="float64")
+PLAIN = SimulationConfig.plain(rounds=3, evaluate_every=0, dtype="float64")
 SINGLE = replace(PLAIN, dtype="float32", local=LocalSteps(steps=2, batch_size=8))
 PRIVATE = DpGossip(clip_norm=6.0, noise_multiplier=1.0, rate=1.0)
 TRAININGS = {
@@ -186,7 +186,7 @@ def verdict(case: Case, device: str, tolerance: float) -> str:
 
 def check(device: str) -> int:
     """Print a line per case, and return the exit code."""
-    config = SimulationConfig(device=device)
+    config = SimulationConfig.plain(device=device)
     check_device(config, ExecutionConfig())
     print(f"{device_name(config)} against the CPU, torch {torch.__version__}")
     # The noise of a request depends on the run's settings; here it must be equal.

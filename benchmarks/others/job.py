@@ -70,7 +70,7 @@ class Job:
             data=images(peers, rows),
             topology=load_topology("random-regular", n=peers, degree=4),
             model=model,
-            config=SimulationConfig(rounds=rounds, local=local),
+            config=SimulationConfig.plain(rounds=rounds, local=local),
             first=model.init(RngTree(0)).float(),
         )
 

@@ -105,7 +105,9 @@ def _server_baselines_example() -> "ProtocolComparison":
 
     data = PeerData.load("digits", peers=8)
     data, _ = backdoored(data, trigger=Trigger(size=2), target=0, fraction=0.8, peer=3)
-    config = SimulationConfig(rounds=40, local=LocalSteps(steps=8, learning_rate=0.3))
+    config = SimulationConfig.plain(
+        rounds=40, local=LocalSteps(steps=8, learning_rate=0.3)
+    )
     run = simulate("server", data, "logistic", config)
     names = ["fed-eraser", "fed-recovery", "projected-ascent", "retrain"]
     return compare(run, ForgetRequest.whole_peer(3), names)

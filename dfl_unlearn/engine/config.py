@@ -4,7 +4,7 @@ import math
 import re
 from bisect import bisect_right
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, ClassVar, Literal, get_args
 
 import numpy as np
@@ -30,6 +30,7 @@ from dfl_unlearn.engine.rounds.optimizer_options import (
     normalize_optimizer_name,
 )
 from dfl_unlearn.engine.trainers.interface import PrivateSteps, Trainer, trainer_remedy
+from dfl_unlearn.engine.unstated import is_unstated, unstated
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.graph import TopologySchedule
@@ -284,9 +285,11 @@ class LocalSteps:
 class SimulationConfig:
     """All settings besides topology, data and model that affect a run's results.
 
-    A configuration replaces the default training entirely: unless it says otherwise,
-    peers take one step of plain SGD in each of 100 rounds. To change one setting and
-    keep the rest, give it as a keyword of ``simulate``, ``benchmark`` or ``tune``.
+    What a configuration does not state comes from ``converging``, exactly as for the
+    keywords of ``simulate``. This concerns ``rounds``, ``trainer``, ``local``,
+    ``peer_weighting``, ``dtype`` and ``evaluate_every``. They hold placeholders until
+    data and model are known, and ``run.config`` has the values that were used.
+    ``SimulationConfig.plain`` leaves nothing to be chosen.
 
     Attributes:
         rounds: Number of gossip rounds T.
@@ -405,23 +408,23 @@ class SimulationConfig:
     single-model methods never use bfloat16.
     """
 
-    rounds: int = 100
+    rounds: int = unstated(100)
     seed: int = 0
-    trainer: Trainer = field(default_factory=_default_trainer)
-    local: LocalSteps = field(default_factory=LocalSteps)
-    peer_weighting: Literal["uniform", "size", "updates"] = "uniform"
+    trainer: Trainer = field(default_factory=lambda: unstated(_default_trainer()))
+    local: LocalSteps = field(default_factory=lambda: unstated(LocalSteps()))
+    peer_weighting: Literal["uniform", "size", "updates"] = unstated("uniform")
     schedule: TopologySchedule | None = None
     faults: FaultPlan = field(default_factory=FaultPlan)
     record: RecordPlan = field(default_factory=RecordPlan)
     common_init: bool = True
-    dtype: Literal["float32", "float64"] = "float32"
+    dtype: Literal["float32", "float64"] = unstated("float32")
     precision: Precision = "full"
     device: str = "cpu"
     block_peers: int = 16
     chunk_peers: int | Literal["auto"] = "auto"
     threads: int = 1
     kernel: KernelName = "auto"
-    evaluate_every: int = 10
+    evaluate_every: int = unstated(10)
     privacy_budget: PrivacyBudget = field(default_factory=PrivacyBudget)
     clock: NetworkClock = field(default_factory=NetworkClock)
     patience: int | None = None
@@ -431,7 +434,8 @@ class SimulationConfig:
     def __post_init__(self) -> None:
         """Validate the settings."""
         validate.integer(rounds=self.rounds, at_least=1, at_most=MAX_ROUNDS)
-        if callable(self.schedule) and not hasattr(self.schedule, "at"):
+        can_list = not (hasattr(self.schedule, "at") or is_unstated(self.rounds))
+        if callable(self.schedule) and can_list:
             listed = ListedNetworks.of(self.schedule, self.rounds)
             object.__setattr__(self, "schedule", listed)
         validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
@@ -439,13 +443,14 @@ class SimulationConfig:
             Trainer, why=trainer_remedy(self.trainer), trainer=self.trainer
         )
         validate.of_type(LocalSteps, local=self.local)
-        validate.one_of(
-            ("uniform", "size", "updates"), peer_weighting=self.peer_weighting
-        )
+        if not is_unstated(self.peer_weighting):
+            weightings = ("uniform", "size", "updates")
+            validate.one_of(weightings, peer_weighting=self.peer_weighting)
         object.__setattr__(self, "faults", as_fault_plan(self.faults))
         validate.of_type(RecordPlan, record=self.record)
         validate.of_type(bool, common_init=self.common_init)
-        validate.one_of(("float32", "float64"), dtype=self.dtype)
+        if not is_unstated(self.dtype):
+            validate.one_of(("float32", "float64"), dtype=self.dtype)
         validate.one_of(get_args(Precision), precision=self.precision)
         validate.of_type(str, device=self.device)
         if not re.fullmatch(r"cpu|cuda(:[0-9]{1,3})?", self.device):
@@ -482,6 +487,41 @@ class SimulationConfig:
             )
         if self.faults:
             check_trainer_supports_faults(self.faults, self)
+
+    @classmethod
+    def plain(cls, **settings: Any) -> "SimulationConfig":
+        """Return a configuration that takes nothing from ``converging``.
+
+        Unless ``settings`` say otherwise, it is D-SGD as the theory describes it: 100
+        rounds of one SGD step at a constant rate, in float32 and with uniform weights.
+        That is too little for most models. In a file, it is ``converge = false``.
+
+        Example:
+            >>> from dfl_unlearn import SimulationConfig
+            >>> config = SimulationConfig.plain(rounds=20)
+            >>> config.rounds, config.local.steps, config.local.learning_rate
+            (20, 1, 0.1)
+        """
+        usual: dict[str, Any] = {
+            "rounds": 100,
+            "trainer": _default_trainer(),
+            "local": LocalSteps(),
+            "peer_weighting": "uniform",
+            "dtype": "float32",
+            "evaluate_every": 10,
+        }
+        return cls(**usual | settings)
+
+    @property
+    def unstated_fields(self) -> tuple[str, ...]:
+        """The names of the settings that are left to ``converging``."""
+        return tuple(x.name for x in fields(self) if is_unstated(getattr(self, x.name)))
+
+    @property
+    def stated(self) -> dict[str, Any]:
+        """All other settings, by name."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        return {name: x for name, x in values.items() if not is_unstated(x)}
 
     def calibrated(self) -> "SimulationConfig":
         """Return the settings with a target epsilon replaced by its noise."""

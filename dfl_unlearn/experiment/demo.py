@@ -16,7 +16,6 @@ DEMO: Mapping[str, Any] = {
         },
     },
     "model": {"use": "logistic"},
-    "training": {"converge": True},
     "forget": [{"kind": "peer", "peer": 3}],
     "unlearning": [
         {"use": "newton-fisher"},

@@ -53,6 +53,7 @@ from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.defaults import converging
 from dfl_unlearn.topology.generators import topologies
 
 _log = logging.getLogger(__name__)
@@ -108,8 +109,9 @@ def serve(
             f"config.trainer: must be left out, got {type(config.trainer).__name__}; "
             "the strategy takes its place"
         )
-    trainer = FlowerStrategy.of(strategy, config.rounds)
-    config = replace(config, trainer=trainer, peer_weighting="updates")
+    rounds = config.stated.get("rounds") or converging(data, model).rounds
+    trainer = FlowerStrategy.of(strategy, rounds)
+    config = replace(config, rounds=rounds, trainer=trainer, peer_weighting="updates")
     return simulate(
         topologies.built_in_name("server"),
         data,

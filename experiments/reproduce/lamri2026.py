@@ -426,7 +426,7 @@ def poisoned(case: Case) -> tuple[PeerData, ForgetRequest]:
 
 def gossip(case: Case) -> SimulationConfig:
     """Return the training setup; fine-tuning reuses its constant learning rate."""
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=case.settings.rounds,
         seed=case.seed,
         evaluate_every=0,
@@ -440,7 +440,7 @@ def gossip(case: Case) -> SimulationConfig:
 def noisy(case: Case, noise_multiplier: float, rate: float) -> SimulationConfig:
     """Return the configuration of sample-level private training."""
     settings = case.settings
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=settings.dp_rounds,
         seed=case.seed,
         evaluate_every=0,

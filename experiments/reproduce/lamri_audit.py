@@ -112,7 +112,7 @@ def rows_of(scenario: Scenario) -> Iterator[dict[str, Any]]:
     )
     triggered = TRIGGER.apply(clean.test.inputs)
     for number in range(settings.threshold_runs + settings.runs):
-        config = SimulationConfig(
+        config = SimulationConfig.plain(
             rounds=settings.rounds,
             seed=2 * number + scenario.label,  # all runs are independent
             evaluate_every=0,

@@ -332,7 +332,7 @@ def train(case: RemovalCase) -> TrainedRun:
         num_classes=data.num_classes,
         **fields,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=1 if closed_form else settings.rounds,
         seed=case.seed,
         evaluate_every=0,

@@ -89,7 +89,7 @@ def errors(case: SlopeCase) -> Iterator[dict[str, Any]]:
         l2=case.l2,
     )
     # One round suffices: the steps start at the minimizer, not at the trained model.
-    config = SimulationConfig(rounds=1, seed=case.seed, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=1, seed=case.seed, evaluate_every=0)
     run = simulate("ring", data, model, config)
     full = network_objective(run)
     theta = exact_minimizer(run).theta

@@ -53,7 +53,7 @@ def test_training_without_noise_has_none():
 @pytest.mark.long
 def test_the_command_prints_it(tmp_path, capsys):
     data = PeerData.load("gaussian-classes", peers=3, seed=0)
-    config = SimulationConfig(rounds=3, trainer=DpGossip())
+    config = SimulationConfig.plain(rounds=3, trainer=DpGossip())
     run = simulate("ring", data, "logistic", config, folder=tmp_path / "run")
     words = ["ledger", str(run.folder), "--second-opinion", "--delta", "1e-4", "--json"]
     with pytest.raises(SystemExit, match="0"):

@@ -49,7 +49,7 @@ def test_the_run_meets_its_target_and_opacus_agrees(target, delta, rate):
 
 def test_further_rounds_keep_the_noise(tmp_path):
     trainer = DpGossip(epsilon=2, delta=1e-6)
-    config = replace(SimulationConfig(rounds=50, trainer=trainer), rounds=6)
+    config = replace(SimulationConfig.plain(rounds=50, trainer=trainer), rounds=6)
     run = simulate("path", DATA, "logistic", config, folder=tmp_path)
     assert load_run(tmp_path, data=DATA).privacy.epsilon == pytest.approx(2, rel=1e-3)
     longer = run.replaced(folder=None).train(4)
@@ -88,7 +88,7 @@ def test_a_target_fits_a_budget_of_its_size(rate):
 )
 def test_a_contradiction_is_named(fields, named):
     with pytest.raises(InvalidPrivacyParameterError, match=f"^{named}:"):
-        SimulationConfig(
+        SimulationConfig.plain(
             trainer=DpGossip(**fields), privacy_budget=PrivacyBudget(epsilon_max=5)
         )
 
@@ -99,7 +99,11 @@ def test_the_target_is_the_axis_of_a_sweep_and_its_figure(tmp_path):
         base={
             "topology": {"use": "ring", "n": 4},
             "data": {"use": "gaussian-classes"},
-            "training": {"rounds": 5, "trainer": {"use": "dp-gossip", "delta": 1e-6}},
+            "training": {
+                "converge": False,
+                "rounds": 5,
+                "trainer": {"use": "dp-gossip", "delta": 1e-6},
+            },
             "forget": [{"kind": "samples", "peer": 1, "fraction": 0.05}],
             "unlearning": [
                 {"use": x} for x in ("dp-gossip", "retrain", "newton-fisher")

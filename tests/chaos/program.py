@@ -23,7 +23,7 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 PEERS, FEATURES, BEFORE, AFTER, EVERY = 12, 199, 15, 30, 4
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=BEFORE,
     local=LocalSteps(batch_size=8, learning_rate=0.05),
     evaluate_every=5,

@@ -63,7 +63,7 @@ def test_relabelled_peers_give_the_relabelled_result(execution, form):
     from dfl_unlearn.engine.trainers.d_sgd import DSgd
 
     data = blobs([20 + 3 * i for i in range(12)], dtype=np.float64)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=30,
         trainer=DSgd(form=form),
         local=LocalSteps(batch_size=None),

@@ -18,6 +18,7 @@ n = 12
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = {rounds}
 block_peers = 4
 [execution]

@@ -20,6 +20,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 300
 evaluate_every = 0
 [execution]

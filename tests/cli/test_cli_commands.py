@@ -203,7 +203,7 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
 def test_a_budget_shows_what_is_left_and_refuses_what_passes_it(tmp_path, capsys):
     file = tmp_path / "a.toml"
     file.write_text(
-        '[topology]\nuse = "ring"\nn = 4\n[training]\nrounds = 50\n'
+        '[topology]\nuse = "ring"\nn = 4\n[training]\nconverge = false\nrounds = 50\n'
         "[training.privacy_budget]\nepsilon_max = 1.2\n"
         '[data]\nuse = "gaussian-classes"\n'
     )
@@ -243,7 +243,7 @@ def test_a_budget_shows_what_is_left_and_refuses_what_passes_it(tmp_path, capsys
 def test_an_outcome_held_for_review_is_shown_and_not_committed(tmp_path, capsys):
     file = tmp_path / "a.toml"
     file.write_text(
-        '[topology]\nuse = "ring"\nn = 4\n[training]\nrounds = 50\n'
+        '[topology]\nuse = "ring"\nn = 4\n[training]\nconverge = false\nrounds = 50\n'
         '[data]\nuse = "gaussian-classes"\n'
     )
     assert call("run", file, "--runs", tmp_path, "--no-report", "--quiet") == 0
@@ -343,7 +343,7 @@ def test_a_private_run_forgets_by_the_baseline(tmp_path, capsys):
     file = tmp_path / "private.toml"
     file.write_text(
         'name = "private"\n[topology]\nuse = "ring"\nn = 4\n'
-        '[data]\nuse = "gaussian-classes"\n[training]\nrounds = 5\n'
+        '[data]\nuse = "gaussian-classes"\n[training]\nconverge = false\nrounds = 5\n'
         'trainer = { use = "dp-gossip", noise_multiplier = 20.0 }\n'
     )
     assert call("run", file, "--runs", tmp_path, "--no-report") == 0
@@ -401,7 +401,7 @@ def test_a_request_from_a_file(runs, tmp_path, capsys):
 def test_several_requests_from_a_file_in_order_or_as_one(tmp_path, capsys):
     experiment = tmp_path / "a.toml"
     experiment.write_text(
-        '[topology]\nuse = "ring"\nn = 4\n[training]\nrounds = 50\n'
+        '[topology]\nuse = "ring"\nn = 4\n[training]\nconverge = false\nrounds = 50\n'
         '[data]\nuse = "gaussian-classes"\n'
     )
     assert call("run", experiment, "--runs", tmp_path, "--no-report", "--quiet") == 0
@@ -509,7 +509,9 @@ def test_mistakes_are_explained_without_a_traceback(runs, words, code, message, 
 def test_a_dry_run_prints_a_file_that_runs(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "a.toml"
-    file.write_text('[topology]\nuse = "ring"\nn = 4\n[training]\nrounds = 3\n')
+    file.write_text(
+        '[topology]\nuse = "ring"\nn = 4\n[training]\nconverge = false\nrounds = 3\n'
+    )
     assert call("run", file, "--dry-run", "training.rounds=2") == 0
     resolved = capsys.readouterr().out
     assert "rounds = 2" in resolved
@@ -523,7 +525,9 @@ def test_a_dry_run_prints_a_file_that_runs(tmp_path, monkeypatch, capsys):
 @pytest.mark.long
 def test_a_run_without_requests_has_a_page(tmp_path, capsys):
     file = tmp_path / "a.toml"
-    file.write_text('[topology]\nuse = "ring"\nn = 4\n[training]\nrounds = 3\n')
+    file.write_text(
+        '[topology]\nuse = "ring"\nn = 4\n[training]\nconverge = false\nrounds = 3\n'
+    )
     assert call("run", file, "--runs", tmp_path / "r") == 0
     assert (tmp_path / "r" / "run" / "report.html").is_file()
 

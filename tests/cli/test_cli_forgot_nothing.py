@@ -10,7 +10,7 @@ EXPERIMENT = """
 name = "a"
 topology = { use = "ring", n = 3 }
 data = { use = "gaussian-classes", classes = 3, per_class = 30 }
-training = { rounds = 10 }
+training = { converge = false, rounds = 10 }
 forget = [{ kind = "class", class_id = 1 }]
 unlearning = [{ use = "at-peer", method = "original" }, { use = "retrain" }]
 """

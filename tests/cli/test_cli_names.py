@@ -26,7 +26,7 @@ def runs(tmp_path_factory):
     }.items():
         data = PeerData.load("gaussian-classes", peers=4, seed=0)
         ring = Topology.from_graph(nx.cycle_graph(4), name=name, labels=labels)
-        config = SimulationConfig(rounds=2)
+        config = SimulationConfig.plain(rounds=2)
         simulate(ring, data, "logistic", config, folder=root / name)
     return root
 

@@ -18,6 +18,7 @@ n = 6
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = {rounds}
 [execution]
 checkpoint_every = 20

@@ -11,7 +11,7 @@ EXPERIMENT = """
 name = "early"
 topology = { use = "ring", n = 4 }
 data = { use = "gaussian-classes" }
-training = { rounds = 6 }
+training = { converge = false, rounds = 6 }
 report = { figures = [], html = false }
 forget = [{ kind = "peer", peer = 1, round = 2 }]
 unlearning = [{ use = "retrain" }]

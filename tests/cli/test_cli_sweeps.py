@@ -15,6 +15,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 3
 evaluate_every = 0
 [sweep.axes]

@@ -17,6 +17,7 @@ use = "friends.edges"
 use = "gaussian-classes"
 
 [training]
+converge = false
 rounds = 2
 
 [[forget]]

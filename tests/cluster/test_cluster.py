@@ -69,7 +69,7 @@ base = {
     "topology": {"use": "graph.edges"},
     "data": {"use": "table", "file": "table.csv", "label": "label"},
     "model": Net(),
-    "training": {"rounds": 3},
+    "training": {"converge": False, "rounds": 3},
     "forget": [{"kind": "peer", "peer": 1}],
     "unlearning": [Shrink()],
     "evaluation": {"metrics": ["test-accuracy", "parameter-distance"]},
@@ -252,7 +252,7 @@ def test_a_node_with_an_older_processor_is_refused(cluster, signals):
 def test_the_commands_run_on_the_cluster(cluster, command):
     tables = {
         "topology": {"use": "ring", "n": 4},
-        "training": {"rounds": 2},
+        "training": {"converge": False, "rounds": 2},
         "forget": [{"kind": "peer", "peer": 1}],
         "unlearning": [{"use": "retrain"}],
     }

@@ -33,7 +33,7 @@ def run_for(name, dtype="float32"):
     if name in PRIVATE:
         run = trained(PRIVATE[name])
         return simulate("ring", run.data, run.model, replace(run.config, dtype=dtype))
-    config = SimulationConfig(rounds=4, evaluate_every=0, dtype=dtype)
+    config = SimulationConfig.plain(rounds=4, evaluate_every=0, dtype=dtype)
     return simulate("ring", blobs([8, 6, 7, 9]), "logistic", config)
 
 

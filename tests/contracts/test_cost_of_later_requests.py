@@ -29,7 +29,7 @@ def trained(name, rounds=ROUNDS, folder=None):
         trainer = dfl.DpGossip(noise_multiplier=2.0, rate=1.0)
         data = unit_data(SIZES)
         return private_run(data=data, l2=1.0, rounds=rounds, trainer=trainer)
-    config = dfl.SimulationConfig(rounds=rounds, evaluate_every=0)
+    config = dfl.SimulationConfig.plain(rounds=rounds, evaluate_every=0)
     return dfl.simulate("ring", DATA, "logistic", config, folder=folder)
 
 

@@ -36,7 +36,7 @@ def centralized(dtype="float32", model=None):
         Topology.single(),
         blobs([48]),
         model or mlp(),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=6,
             local=LocalSteps(batch_size=12),
             evaluate_every=0,
@@ -256,7 +256,7 @@ def test_in_a_network_a_method_claims_nothing_of_its_own(name):
         "ring",
         blobs([30, 20, 25, 20]),
         mlp(),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=4,
             local=LocalSteps(batch_size=10),
             evaluate_every=0,

@@ -48,14 +48,14 @@ def outcome_with_a_metric():
         metric=lambda z, y: -(z - y).abs(),
         start="fresh",
     )
-    run = simulate("ring", data, model, SimulationConfig(rounds=2))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=2))
     return unlearn(run, ForgetRequest.whole_peer(1), "fine-tune", reference=True)
 
 
 @cache
 def well_mixed_outcome():
     data = PeerData.load("gaussian-classes", peers=4)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=10))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=10))
     return unlearn(run, ForgetRequest.whole_peer(1), "fine-tune", reference=True)
 
 
@@ -64,7 +64,7 @@ def language_outcome():
     sys.path.append(str(Path(__file__).parents[1] / "language"))
     from small_language import text_peers
 
-    run = simulate("path", *text_peers(), SimulationConfig(rounds=1))
+    run = simulate("path", *text_peers(), SimulationConfig.plain(rounds=1))
     return unlearn(run, ForgetRequest.samples(0, [0, 1]), "fine-tune", reference=True)
 
 

@@ -34,7 +34,7 @@ def tiny(dtype="float32") -> TrainedRun:
         "ring",
         blobs([8, 6, 7, 9]),
         "logistic",
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=4,
             local=LocalSteps(batch_size=4),
             evaluate_every=0,

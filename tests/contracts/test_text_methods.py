@@ -115,7 +115,7 @@ def test_a_peer_forgets_texts_and_gossip_dilutes_that():
     model, _ = adapted()
     local = LocalSteps(batch_size=4, learning_rate=0.1)
     data = peers_of(model, [range(4), range(4, 8), range(8, 12)])
-    run = simulate("ring", data, model, SimulationConfig(rounds=2, local=local))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=2, local=local))
     request = ForgetRequest.samples(0, [1, 2])
     outcome = unlearn(run, request, AtPeer(method=short("lune"), gossip_rounds=3))
     assert outcome.certificate is None
@@ -129,7 +129,7 @@ def test_a_peer_forgets_texts_and_gossip_dilutes_that():
 
 def test_texts_that_are_not_there_are_no_rows():
     data = PeerData.load("digits", peers=4)
-    digits = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
+    digits = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=2))
     with pytest.raises(MissingInputError, match=r"dfl_unlearn\.language"):
         unlearn(digits, ForgetRequest.samples(0, [1]), AtPeer(method="npo"))
     assert len(TEXTS) == 12

@@ -22,7 +22,9 @@ from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.simulation.simulator import simulate
 
 DATA = blobs([6, 5, 4])
-CONFIG = SimulationConfig(rounds=9, local=LocalSteps(batch_size=3), evaluate_every=2)
+CONFIG = SimulationConfig.plain(
+    rounds=9, local=LocalSteps(batch_size=3), evaluate_every=2
+)
 
 
 class Signal:

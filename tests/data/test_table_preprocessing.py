@@ -182,7 +182,7 @@ def test_a_run_of_an_earlier_version_stays_unscaled(tmp_path, blank):
     assert (data.peer_names, data.own_tests) == (("1", "2", "3"), None)
     assert data.num_classes == (0 if blank else 2)
     assert float(data.store.inputs[:, 1].mean()) > 200
-    model, config = "linear" if blank else "logistic", SimulationConfig(rounds=1)
+    model, config = "linear" if blank else "logistic", SimulationConfig.plain(rounds=1)
     simulate("ring", data, model, config, folder=tmp_path / "run")
     place = tmp_path / "run" / "manifest.json"
     manifest = json.loads(place.read_text())

@@ -6,7 +6,7 @@ Whatever would let the host wait for a GPU, compute with less than float32, or r
 of its memory is noted or raised:
 
     with StandIn().as_gpu(monkeypatch) as gpu:
-        simulate(..., SimulationConfig(device="cuda"))
+        simulate(..., SimulationConfig.plain(device="cuda"))
     assert not gpu.waits
 
 ``engine.device`` is the only module of the package that asks torch for a GPU, so it

@@ -28,7 +28,7 @@ from dfl_unlearn.engine.rounds.peer_chunk_executor import ChunkExecutor
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 
 SIZES, GOES = np.array([5, 20, 12, 9, 7]), ForgetRequest.whole_peer(2)
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=6,
     trainer=ClientSampling(fraction=0.4),
     local=LocalSteps(steps=2, batch_size=None, momentum=0.5),

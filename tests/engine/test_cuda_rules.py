@@ -29,7 +29,7 @@ from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.rng import RngTree
 
 GPU = torch.device(KIND, 0)
-CONFIG = SimulationConfig(rounds=2, local=LocalSteps(steps=2), evaluate_every=0)
+CONFIG = SimulationConfig.plain(rounds=2, local=LocalSteps(steps=2), evaluate_every=0)
 ON_GPU = replace(CONFIG, device="cuda")
 
 

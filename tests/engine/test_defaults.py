@@ -74,7 +74,7 @@ def test_such_a_run_can_be_trained_further(tmp_path, rounds):
 
 def test_rounds_beside_a_config_are_refused():
     with pytest.raises(InvalidArgumentError, match=r"got 5; set it in"):
-        simulate("ring", DIGITS, "logistic", SimulationConfig(), rounds=5)
+        simulate("ring", DIGITS, "logistic", SimulationConfig.plain(), rounds=5)
 
 
 def test_a_file_asks_for_the_same_training_and_its_own_keys_win():

@@ -24,7 +24,7 @@ X = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 SIZES = {"ann": 3, "bob": 5, "cy": 9}
 NAMED = PeerData.from_tensors({k: (X[:n], Y[:n]) for k, n in SIZES.items()}, (X, Y))
-SHORT = SimulationConfig(rounds=3)
+SHORT = SimulationConfig.plain(rounds=3)
 
 
 def data_of(labels, inputs=X):
@@ -53,7 +53,7 @@ def test_a_table_and_a_graph_file_are_paired_by_name(tmp_path):
         {
             "topology": {"use": str(tmp_path / "net.gml")},
             "data": {"use": "table", **table},
-            "training": {"rounds": 2},
+            "training": {"converge": False, "rounds": 2},
             "forget": [{"kind": "samples", "peer": "bob", "fraction": 0.5}],
             "unlearning": [{"use": "retrain"}],
             "report": {"figures": [], "html": False},
@@ -129,7 +129,7 @@ def of_tokens():
 @pytest.mark.parametrize("local", [LocalSteps(), LocalSteps(clip_norm=1.0)])
 def test_an_embedding_gets_whole_numbers(local):
     tokens, module = 399 * (X > 0).long(), of_tokens()
-    config = SimulationConfig(rounds=2, local=local)
+    config = SimulationConfig.plain(rounds=2, local=local)
     run = simulate("path", data_of(Y, tokens), module, config)
     params = run.state.params[0]
     module.load_state_dict(run.model.state_dict(params))

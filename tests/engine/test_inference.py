@@ -28,7 +28,7 @@ from dfl_unlearn.unlearning.recovery_curve import RecoveryProbe
 
 SHAPE = (1, 16, 16)
 needs_compiler = pytest.mark.skipif(
-    not selection._has_avx_c_library(SimulationConfig()),
+    not selection._has_avx_c_library(SimulationConfig.plain()),
     reason="needs a C compiler and AVX2",
 )
 
@@ -205,7 +205,7 @@ def test_a_comparison_reuses_the_final_logits_of_training_without_changing_them(
 ):
     # The recovery curve has its own pass over a few hundred samples.
     monkeypatch.setattr(RecoveryProbe, "measure", lambda probe, rows: (0.0,) * 3)
-    config = SimulationConfig(rounds=2, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=2, evaluate_every=0)
     run = simulate("ring", blobs(), "mlp", config)
     names = ["test-accuracy", "mia-loss-auc", "prediction-kl", "gap"]
     result = compare(run, ForgetRequest.whole_peer(1), ["retrain"], metrics=names)

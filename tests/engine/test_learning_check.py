@@ -73,7 +73,10 @@ LEARN_NOTHING = {
     "tiny rate": (lambda: ring(loaded(), "mlp", learning_rate=1e-7), "learning rate"),
     "too much noise": (
         lambda: dfl.simulate(
-            "ring", loaded(), "logistic", dfl.SimulationConfig(trainer=private(3000.0))
+            "ring",
+            loaded(),
+            "logistic",
+            dfl.SimulationConfig.plain(trainer=private(3000.0)),
         ),
         "less noise",
     ),

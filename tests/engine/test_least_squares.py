@@ -87,7 +87,7 @@ def test_a_peers_influence_reaches_everybody_at_once(mode):
 
 
 def test_settings_for_gossip_give_the_same_closed_form(caplog, tmp_path):
-    data, config = samples(4), SimulationConfig(rounds=7, dtype="float64")
+    data, config = samples(4), SimulationConfig.plain(rounds=7, dtype="float64")
     run = simulate("ring", data, "ridge-head", config, folder=tmp_path / "run")
     assert "in 1 round instead of 7" in caplog.text
     assert run.state.params.equal(simulate("ring", data, "ridge-head").state.params)
@@ -131,7 +131,7 @@ def test_an_experiment_file_takes_a_head_on_mnist(model):
 
 
 def test_what_the_closed_form_cannot_honour_is_refused():
-    usual, lossy = SimulationConfig(), FaultPlan(models=(MessageLoss(p=0.1),))
+    usual, lossy = SimulationConfig.plain(), FaultPlan(models=(MessageLoss(p=0.1),))
     for classes, model, changes, message in (
         (4, "ridge-head", {"trainer": PushSum()}, "least-squares.*got push-sum"),
         (4, "ridge-head", {"faults": lossy}, "got faults; .* the model head"),

@@ -162,7 +162,7 @@ def build_inputs(*, sizes, targets, batch_norm, **settings):
     module.add_module("head", nn.Linear(5, outputs))
     names = settings.keys() & {field.name for field in fields(LocalSteps)}
     local = LocalSteps(**{name: settings.pop(name) for name in names})
-    config = SimulationConfig(local=local, **settings)
+    config = SimulationConfig.plain(local=local, **settings)
     return parts, PeerData.from_tensors(parts, test), module, loss, config
 
 

@@ -26,7 +26,7 @@ from dfl_unlearn.rng import RngTree
 X = torch.randn(40, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 Y = (X[:, 0] > 0).long()
 EMPTY = [0, 2, 4]
-FULL_BATCH = SimulationConfig(
+FULL_BATCH = SimulationConfig.plain(
     rounds=4, dtype="float64", local=LocalSteps(batch_size=None)
 )
 
@@ -56,14 +56,18 @@ def test_it_trains_like_a_forgotten_peer(trainer, weighting):
 @pytest.mark.parametrize("trainer", sorted(set(trainers.names()) - {"least-squares"}))
 def test_every_trainer_passes_the_others_models_to_it(trainer):
     local = LocalSteps() if trainer == "dp-gossip" else LocalSteps(batch_size=4)
-    config = SimulationConfig(rounds=6, local=local, trainer=trainers.build(trainer))
+    config = SimulationConfig.plain(
+        rounds=6, local=local, trainer=trainers.build(trainer)
+    )
     run = simulate("ring", DATA, "logistic", config)
     assert run.state.params.isfinite().all()
     assert not run.state.params[2].equal(run.model.init(run.rng))
 
 
 def test_a_worker_that_holds_only_such_peers_leaves_their_models_unchanged():
-    config = SimulationConfig(block_peers=1, local=LocalSteps(batch_size=4, epochs=1))
+    config = SimulationConfig.plain(
+        block_peers=1, local=LocalSteps(batch_size=4, epochs=1)
+    )
     part = LocalData.of(DATA, config).part(np.array([2]), 1)
     params = torch.ones(1, 4)
     work = LocalWork(part, as_model("logistic", DATA), config, RngTree(0))
@@ -77,7 +81,9 @@ def test_a_worker_that_holds_only_such_peers_leaves_their_models_unchanged():
 def test_workers_give_the_same_bits_also_with_several_labels():
     pairs = [(x, (x > 0).long()) for x, _ in [*peers()[:2], *[peers()[0]] * 4]]
     data = PeerData.from_tensors(pairs, test=pairs[1])
-    config = SimulationConfig(rounds=3, block_peers=1, local=LocalSteps(batch_size=4))
+    config = SimulationConfig.plain(
+        rounds=3, block_peers=1, local=LocalSteps(batch_size=4)
+    )
     there = ExecutionConfig(engine="ray", workers=2)
     run = simulate("ring", data, "logistic", config, execution=there)
     assert run.digest == simulate("ring", data, "logistic", config).digest

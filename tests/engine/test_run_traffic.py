@@ -65,7 +65,13 @@ def test_the_preparation_of_statistics_counts():
 
 
 def test_a_request_on_imported_models_counts():
-    run = dfl.TrainedRun.from_states("path", DATA, "logistic", trained().state.params)
+    run = dfl.TrainedRun.from_states(
+        "path",
+        DATA,
+        "logistic",
+        trained().state.params,
+        config=dfl.SimulationConfig.plain(),
+    )
     outcome = dfl.unlearn(run, REQUESTS[0], dfl.NewtonFisher(recovery_rounds=0))
     assert outcome.as_run().traffic().bytes.tolist() == [outcome.cost.payload_bytes]
 

@@ -35,7 +35,7 @@ def call_it_large(monkeypatch):
 
 
 def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
-    data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
+    data, config = PeerData.load("digits", peers=4), SimulationConfig.plain(rounds=2)
     whole = simulate("ring", data, "logistic", config)
     simulate(
         "ring", data, "logistic", replace(config, evaluate_rows=50), folder=tmp_path
@@ -47,11 +47,11 @@ def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
     np.testing.assert_allclose(right, right.round(), rtol=1e-12)
     assert not np.array_equal(run.history.accuracy, whole.history.accuracy)
     with pytest.raises(InvalidArgumentError, match=r"evaluate_rows: .* got 0"):
-        SimulationConfig(evaluate_rows=0)
+        SimulationConfig.plain(evaluate_rows=0)
 
 
 def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
-    data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
+    data, config = PeerData.load("digits", peers=4), SimulationConfig.plain(rounds=2)
     small = simulate("ring", data, "logistic", config)
     call_it_large(monkeypatch)
     monkeypatch.setattr(subsampled_test_set, "MOST", 100)
@@ -66,7 +66,7 @@ def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
     assert whole.digest == small.digest
     assert len(training_result_lines(whole)) == 1
     with pytest.raises(InvalidArgumentError, match=r"evaluate_rows: .*all.*'every'"):
-        SimulationConfig(evaluate_rows="every")
+        SimulationConfig.plain(evaluate_rows="every")
 
 
 @pytest.mark.parametrize("name", ["logistic", "mlp", "regression"])
@@ -92,7 +92,9 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
 def test_estimates_are_unbiased_and_their_mean_is_closer_than_a_plain_samples():
     """Five standard errors over 40 seeds; a plain sample fails the second bound."""
     data = PeerData.load("digits", peers=60)
-    run = simulate("random-regular", data, "logistic", SimulationConfig(rounds=10))
+    run = simulate(
+        "random-regular", data, "logistic", SimulationConfig.plain(rounds=10)
+    )
     given, trees = (run.model, run.state.params, data), map(RngTree, range(40))
     found = np.array(
         [sampled_estimate.estimated_scores(*given, rng=r, rows=32) for r in trees]
@@ -120,7 +122,7 @@ def test_the_estimated_consensus_has_five_digits(spread, left):
 @pytest.mark.parametrize("estimated", [False, True])
 def test_a_run_goes_on_scoring_as_it_began(monkeypatch, tmp_path, caplog, estimated):
     data = PeerData.load("digits", peers=4)
-    config = SimulationConfig(rounds=4, evaluate_every=1)
+    config = SimulationConfig.plain(rounds=4, evaluate_every=1)
     if estimated:
         call_it_large(monkeypatch)
     whole = simulate("ring", data, "logistic", config)

@@ -35,7 +35,9 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import load_topology
 
 DATA = blobs([20, 7, 12, 9, 15])
-SHORT = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)
+SHORT = SimulationConfig.plain(
+    rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2
+)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +104,7 @@ def test_the_info_says_how_it_was_computed(run):
 
 def test_one_peer_is_centralized_descent():
     data = blobs([30], dtype=np.float64)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=5, local=LocalSteps(batch_size=None, learning_rate=0.2), dtype="float64"
     )
     alone = simulate(Topology.single(), data, "logistic", config)
@@ -186,7 +188,7 @@ def test_only_neighbours_feel_a_change_after_one_mixing():
 @pytest.mark.parametrize("momentum", [0.0, 0.7])
 @pytest.mark.parametrize("kernel", ["stacked", "loop"])
 def test_ten_rounds_and_ten_more_are_twenty(kernel, momentum):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=20,
         local=LocalSteps(batch_size=4, epochs=0.7, momentum=momentum),
         kernel=kernel,
@@ -479,7 +481,7 @@ def test_a_folder_that_is_taken_is_refused_before_training(tmp_path, monkeypatch
 )
 def test_settings_out_of_bounds_are_named(fields, match):
     with pytest.raises((InvalidArgumentError, InvalidTypeError), match=match):
-        SimulationConfig(**fields)
+        SimulationConfig.plain(**fields)
 
 
 @pytest.mark.parametrize(

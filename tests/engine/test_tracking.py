@@ -16,13 +16,13 @@ from dfl_unlearn.reporting.tensorboard import TensorBoard
 from dfl_unlearn.simulation.simulator import resume, simulate
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
-CONFIG = SimulationConfig(rounds=8, evaluate_every=4)
+CONFIG = SimulationConfig.plain(rounds=8, evaluate_every=4)
 KEPT = ExecutionConfig(checkpoint_every=3)
 TABLE = {
     "name": "watched",
     "topology": {"use": "ring", "n": 4},
     "data": {"use": "gaussian-classes"},
-    "training": {"rounds": 4},
+    "training": {"converge": False, "rounds": 4},
     "forget": [{"kind": "samples", "peer": 1, "indices": [0, 4]}],
     "unlearning": [{"use": "newton-fisher"}, {"use": "fine-tune", "rounds": 2}],
     "report": {"figures": [], "html": False, "tensorboard": True},

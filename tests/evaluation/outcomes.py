@@ -67,7 +67,7 @@ def outcome_of(data, model, before, after, reference, request, **changes):
         topology=ring or Topology.single(),
         data=data,
         model=model,
-        config=SimulationConfig(rounds=3, seed=7),
+        config=SimulationConfig.plain(rounds=3, seed=7),
         state=state(before, 20),
         personal={},
         rng=RngTree(7),

@@ -20,7 +20,7 @@ def test_the_scores_are_those_of_scikit_learn(labels):
     sizes = [20, 45, 25, 60]
     *peers, (x, y) = zip(X.split(sizes), labels.split(sizes), strict=True)
     data = PeerData.from_tensors(peers, (x, y))
-    run = simulate("path", data, "logistic", SimulationConfig(rounds=4))
+    run = simulate("path", data, "logistic", SimulationConfig.plain(rounds=4))
     outcome = unlearn(run, ForgetRequest.samples(1, [0, 2, 5]), "retrain")
     for peer, params in enumerate(outcome.state.params):
         chances = run.model.predict(params, x).double().softmax(-1)

@@ -87,7 +87,7 @@ def test_probabilities_give_the_metrics_of_their_logits(data):
         "zrf",
     ]
     names += ["prediction-kl", "activation-distance", "test-roc-auc", "lira"]
-    config, tables = dfl.SimulationConfig(rounds=3, dtype="float64"), []
+    config, tables = dfl.SimulationConfig.plain(rounds=3, dtype="float64"), []
     for last, loss in (
         (nn.Softmax(1), lambda p, y: nn.functional.nll_loss(p.log(), y)),
         (nn.Identity(), "cross-entropy"),

@@ -30,7 +30,7 @@ REQUEST = ForgetRequest.samples(peer=2, indices=[0, 1])
 
 
 def trained(topology, rounds=12):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         trainer=DSgd(form="cta"),
         local=LocalSteps(batch_size=None, learning_rate=0.1),

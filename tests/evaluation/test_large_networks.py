@@ -18,7 +18,7 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
         {
             "topology": {"use": "ring", "n": 6},
             "data": {"use": name},
-            "training": {"rounds": 2},
+            "training": {"converge": False, "rounds": 2},
             "forget": [{"kind": "samples", "peer": 1, "indices": [0]}],
             "unlearning": [{"use": "retrain"}],
             "evaluation": {"metrics": ["test-accuracy"]},

@@ -154,7 +154,7 @@ def memorized():
         return draw.normal(size=(count, 8)), draw.integers(3, size=count)
 
     data = PeerData.from_tensors([rows(120)], rows(90), num_classes=3)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=30, local=LocalSteps(epochs=1, batch_size=40, momentum=0.9)
     )
     model = models.build("mlp", input_shape=(8,), num_classes=3, hidden=(32,))

@@ -33,7 +33,7 @@ def run():
         test=rows((0, 1, 2), 30, 9),
         tests=[rows(classes, 20 + i, 5 + i) for i, classes in enumerate(kinds)],
     )
-    return simulate("ring", data, "logistic", SimulationConfig(rounds=30))
+    return simulate("ring", data, "logistic", SimulationConfig.plain(rounds=30))
 
 
 def test_each_model_is_scored_on_its_own_rows(run):
@@ -59,6 +59,6 @@ def test_the_metric_is_measured_where_peers_have_rows_of_their_own(run):
 
 def test_without_such_rows_the_remedy_is_named():
     data = PeerData.load("gaussian-classes", peers=3)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=1))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=1))
     with pytest.raises(MissingInputError, match="tests="):
         run.own_scores()

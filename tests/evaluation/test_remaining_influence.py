@@ -380,7 +380,9 @@ def test_images_and_several_labels_are_measured():
     images = draws.integers(256, size=(30, 1, 4, 4), dtype=np.uint8)
     labels = draws.integers(2, size=(30, 3))
     *parts, test = [(images[a:b], labels[a:b]) for a, b in ((0, 9), (9, 20), (20, 30))]
-    config = SimulationConfig(rounds=4, local=LocalSteps(batch_size=4, momentum=0.5))
+    config = SimulationConfig.plain(
+        rounds=4, local=LocalSteps(batch_size=4, momentum=0.5)
+    )
     run = simulate("complete", PeerData.from_tensors(parts, test=test), "mlp", config)
     outcome = unlearn(run, ForgetRequest.samples(1, [2, 3]), "fine-tune")
     values = at_peers(evaluate(outcome, PREDICTION_DISTANCE), PREDICTION_DISTANCE)
@@ -484,7 +486,7 @@ def test_an_empty_request_and_a_protocols_rounds_are_refused():
 @pytest.mark.long
 def test_graphs_are_refused():
     data, model = peers_of(partition_graph(load_graph("karate"), 3), "sgc")
-    run = simulate("ring", data, model, SimulationConfig(rounds=2))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=2))
     with pytest.raises(UnsupportedRequestError, match="model that holds its graph"):
         measured(run, ForgetRequest.whole_peer(1), "retrain")
 
@@ -495,7 +497,7 @@ def test_texts_are_refused(name):
     sys.path.append(str(Path(__file__).parents[1] / "language"))
     from small_language import text_peers
 
-    run = simulate("path", *text_peers(), SimulationConfig(rounds=1))
+    run = simulate("path", *text_peers(), SimulationConfig.plain(rounds=1))
     outcome = unlearn(run, ForgetRequest.samples(0, [0, 1]), FineTune(rounds=1))
     with pytest.raises(UnsupportedRequestError, match="model that holds its texts"):
         evaluate(outcome, name)

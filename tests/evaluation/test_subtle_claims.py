@@ -21,7 +21,7 @@ INFLUENCE = "remaining-influence"
 
 
 def trained(**settings):
-    config = dfl.SimulationConfig(rounds=6, **settings)
+    config = dfl.SimulationConfig.plain(rounds=6, **settings)
     return dfl.simulate("path", DATA, "logistic", config)
 
 
@@ -88,7 +88,7 @@ def test_a_stated_recipe_keeps_the_other_conditions():
     module = nn.Linear(3, 3).double()
     model = dfl.FlatModel.from_module(module, "cross-entropy", saw="these_data")
     local = dfl.LocalSteps(batch_size=None, learning_rate=0.1)
-    recipe = dfl.SimulationConfig(rounds=6, dtype="float64", local=local)
+    recipe = dfl.SimulationConfig.plain(rounds=6, dtype="float64", local=local)
     states = [module.state_dict()]
     run = dfl.TrainedRun.from_states("single", data, model, states, recipe)
     protocol = dfl.AtPeer(method=dfl.R2d(steps=2, start="proximal"))

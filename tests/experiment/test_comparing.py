@@ -243,7 +243,7 @@ def test_mistakes_are_refused_before_any_work(run, monkeypatch, given, said):
 def test_only_short_training_is_said_not_to_have_converged(result):
     assert "converged" not in str(result)
     for every, sign in (5, "after round 15 of 20"), (0, "newton-fisher does better"):
-        config = SimulationConfig(rounds=20, evaluate_every=every)
+        config = SimulationConfig.plain(rounds=20, evaluate_every=every)
         short = simulate("complete", DIGITS, "logistic", config)
         note = compare(short, PEER, "newton-fisher").notes[0]
         assert note.startswith("Training had not converged")
@@ -252,7 +252,7 @@ def test_only_short_training_is_said_not_to_have_converged(result):
 
 def test_peers_that_disagree_have_not_converged():
     data = PeerData.load("digits", peers=12, partition="dirichlet", alpha=0.1)
-    run = simulate("ring", data, "logistic", SimulationConfig(evaluate_every=0))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(evaluate_every=0))
     assert "not reached consensus" in compare(run, PEER, "fine-tune").notes[0]
 
 
@@ -293,7 +293,7 @@ def test_a_solver_that_fails_costs_no_other_outcome(run, monkeypatch):
 
 
 def test_a_lost_class_does_not_hide_short_training():
-    config = SimulationConfig(rounds=150, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=150, evaluate_every=0)
     short = simulate("complete", DIGITS, "logistic", config)
     found = compare(short, ForgetRequest.class_(0), "newton-fisher")
     before, retrained, newton = found.to_frame()["test-accuracy"]

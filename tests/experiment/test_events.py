@@ -23,7 +23,7 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 FILE = """
 topology = {use = "ring", n = 4}
 data = {use = "gaussian-classes"}
-training = {rounds = 4, evaluate_every = 2}
+training = {converge = false, rounds = 4, evaluate_every = 2}
 report = {figures = [], html = false}
 evaluation = {metrics = ["test-accuracy"]}
 forget = [{kind = "peer", peer = 4}]

@@ -222,7 +222,7 @@ def test_every_default_cell_follows_from_the_exported_modules(kind):
     local = dfl.LocalSteps(steps=3, learning_rate=0.05 if kind == "regression" else 0.4)
     frames, named = [], [RECOVERY] * (RECOVERY in COLUMNS[kind])
     for seed in SEEDS:
-        config = dfl.SimulationConfig(
+        config = dfl.SimulationConfig.plain(
             rounds=25, local=local, dtype="float64", seed=seed
         )
         run = dfl.simulate("path", data, "mlp", config)

@@ -27,7 +27,7 @@ TABLE = {
     "name": "tiny",
     "topology": {"use": "ring", "n": 4},
     "data": {"use": "gaussian-classes", "fields": {}},
-    "training": {"rounds": 6},
+    "training": {"converge": False, "rounds": 6},
     "execution": {"checkpoint_every": 2},
     "forget": [{"kind": "samples", "peer": 1, "indices": [0, 4]}],
     "unlearning": [{"use": "newton-fisher"}, {"use": "fine-tune", "rounds": 2}],
@@ -163,7 +163,11 @@ def test_after_a_commit_the_trained_run_is_gone(clean, tmp_path):
 
 BUDGET = {
     **TABLE,
-    "training": {"rounds": 6, "privacy_budget": {"epsilon_max": 0.5}},
+    "training": {
+        "converge": False,
+        "rounds": 6,
+        "privacy_budget": {"epsilon_max": 0.5},
+    },
     "unlearning": [
         {"use": "newton-fisher"},
         {"use": "newton-fisher", "epsilon": 0.4},

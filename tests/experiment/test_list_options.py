@@ -10,6 +10,7 @@ FILE = """
 topology = { use = "ring", n = 3 }
 data = { use = "gaussian-classes" }
 [training]
+converge = false
 rounds = 3
 local = { optimizer = "adam", optimizer_options = { betas = %s } }
 """
@@ -30,7 +31,7 @@ def test_a_file_and_a_sweep_of_objects_train_with_the_same_betas(tmp_path):
     base = {
         "topology": {"use": "ring", "n": 3},
         "data": {"use": "gaussian-classes"},
-        "training": SimulationConfig(rounds=3, local=local),
+        "training": SimulationConfig.plain(rounds=3, local=local),
     }
     run_sweep(Sweep(base=base, axes={}, seeds=(0,)), tmp_path / "sweep")
     (case,) = (tmp_path / "sweep" / "cases").iterdir()

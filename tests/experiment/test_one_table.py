@@ -38,7 +38,7 @@ from dfl_unlearn.registry import ADDED_NAMES
 
 PEER = ForgetRequest.whole_peer(2)
 DATA = PeerData.load("digits", 3, dataset_options={"rows": 120, "test_rows": 60})
-CONFIG = SimulationConfig(rounds=4, local=LocalSteps(learning_rate=0.5))
+CONFIG = SimulationConfig.plain(rounds=4, local=LocalSteps(learning_rate=0.5))
 
 pytestmark = pytest.mark.long
 
@@ -293,7 +293,9 @@ def test_an_unchanged_forget_accuracy_is_explained(learning_rate, cause, not_the
     labels = torch.arange(40) % 4
     parts = [(3 * torch.eye(4)[labels], labels)] * 3
     data = PeerData.from_tensors(parts, test=parts[0])
-    config = SimulationConfig(rounds=30, local=LocalSteps(learning_rate=learning_rate))
+    config = SimulationConfig.plain(
+        rounds=30, local=LocalSteps(learning_rate=learning_rate)
+    )
     module = torch.nn.Linear(4, 4)
     torch.nn.init.zeros_(module.weight)
     module.bias.data = torch.tensor([1.0, 0, 0, 0])

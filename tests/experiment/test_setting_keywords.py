@@ -118,7 +118,7 @@ def test_a_study_plans_the_same_case_from_a_keyword(data, keyword, monkeypatch):
 
 @pytest.mark.parametrize("keyword", [k for k in KEYWORDS if k != "seed"])
 def test_a_keyword_beside_a_config_is_refused_with_a_remedy(data, keyword):
-    given = {"config": dfl.SimulationConfig(), keyword: VALUES[keyword]}
+    given = {"config": dfl.SimulationConfig.plain(), keyword: VALUES[keyword]}
     request = {"request": dfl.ForgetRequest.whole_peer(1)}
     message = rf"{keyword}: must not be passed together.*{keyword}=\.\.\..*config out"
     for call, more in (dfl.simulate, {}), (dfl.benchmark, {}), (dfl.tune, request):
@@ -128,7 +128,7 @@ def test_a_keyword_beside_a_config_is_refused_with_a_remedy(data, keyword):
 
 def test_a_seed_is_refused_beside_a_runs_config_and_a_studys_seeds(data):
     with pytest.raises(InvalidArgumentError, match="seed: must not be passed together"):
-        dfl.simulate("ring", data, "mlp", dfl.SimulationConfig(), seed=0)
+        dfl.simulate("ring", data, "mlp", dfl.SimulationConfig.plain(), seed=0)
     with pytest.raises(InvalidArgumentError, match="give all of them in seeds"):
         dfl.benchmark(seed=1, seeds=[0])
 
@@ -185,18 +185,6 @@ def test_gradient_tracking_learns_with_its_defaults_also_in_a_file(data):
         dfl.converging(data, "mlp", trainer="gradient-tracking", optimizer="adam")
 
 
-def test_a_file_keeps_the_meaning_of_its_own_steps():
-    training = {"converge": True, "local": {"optimizer": "adam"}}
-    assert read_experiment({"training": training}).training.local.learning_rate == 0.1
-    training = {
-        "converge": True,
-        "trainer": {"use": "gradient-tracking"},
-        "local": {"steps": 1, "momentum": 0.0},
-    }
-    read = read_experiment({"model": {"use": "mlp"}, "training": training})
-    assert read.training.local.learning_rate == 0.05
-
-
 def test_lost_messages_on_a_directed_graph_keep_the_mass_of_push_sum(data):
     run = dfl.simulate("random-digraph", data, "logistic", rounds=ROUNDS, faults=LOSS)
     assert run.config.trainer == dfl.PushSum()
@@ -223,10 +211,12 @@ def test_a_run_and_a_study_take_the_same_short_values(
 
 def test_faults_need_no_plan():
     late = dfl.Duplicate(p=0.2)
-    assert dfl.SimulationConfig(faults=LOSS).faults == dfl.FaultPlan(models=(LOSS,))
-    assert dfl.SimulationConfig(faults=[LOSS, late]).faults.models == (LOSS, late)
+    assert dfl.SimulationConfig.plain(faults=LOSS).faults == dfl.FaultPlan(
+        models=(LOSS,)
+    )
+    assert dfl.SimulationConfig.plain(faults=[LOSS, late]).faults.models == (LOSS, late)
     with pytest.raises(InvalidTypeError, match=r"got 0\.1; e\.g\. MessageLoss"):
-        dfl.SimulationConfig(faults=0.1)
+        dfl.SimulationConfig.plain(faults=0.1)
 
 
 def test_lists_of_values_are_axes_and_extend_a_finished_study(data, tmp_path):
@@ -302,9 +292,8 @@ def test_an_expander_is_a_random_regular_graph():
 
 
 def test_the_summary_of_any_run_says_if_its_accuracy_was_still_rising(data):
-    plain = dfl.simulate("ring", data, "mlp", dfl.SimulationConfig(rounds=40))
+    plain = dfl.simulate("ring", data, "mlp", dfl.SimulationConfig.plain(rounds=40))
     assert "still rising" in str(plain)
-    assert "keywords in place of a config" in " ".join(str(plain).split())
     slow = dfl.simulate("ring", data, "mlp", rounds=8, learning_rate=0.01)
     assert str(slow).endswith("still rising, so try more rounds")
     assert "still rising" not in str(dfl.simulate("ring", data, "mlp"))

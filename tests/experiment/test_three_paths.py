@@ -28,6 +28,7 @@ partition = {{ use = "dirichlet", alpha = 1.0 }}
 [model]
 use = "logistic"
 [training]
+converge = false
 rounds = 12
 local = {{ learning_rate = 0.5 }}
 [sweep]
@@ -98,7 +99,7 @@ def _own_protocol(temporary_names):
 def three_results(training, request, folder):
     (settings, tables), (forget, stated) = TRAININGS[training], REQUESTS[request]
     local = dfl.LocalSteps(learning_rate=0.5)
-    config = dfl.SimulationConfig(rounds=12, local=local, seed=SEED, **settings)
+    config = dfl.SimulationConfig.plain(rounds=12, local=local, seed=SEED, **settings)
     newton = dfl.NewtonFisher(epsilon=0.001, recovery_rounds=0)
     protocols = [newton, dfl.FineTune(rounds=1), Shrink()]
     if training != WITHOUT_RETRAIN:

@@ -83,7 +83,7 @@ def settings(way="adam", name="app", **fields):
         run_config={"way": way},
         batch_size=None,
     )
-    return SimulationConfig(
+    return SimulationConfig.plain(
         **{"rounds": 4, "local": steps, "dtype": "float64"} | fields
     )
 

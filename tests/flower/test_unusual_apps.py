@@ -115,7 +115,9 @@ def train_bias(message, context):
 
 def test_arrays_that_a_local_step_does_not_send_stay_as_they_are(caplog):
     rows = torch.zeros(10, 2), torch.arange(10) % 2
-    config = SimulationConfig(rounds=2, local=AppSteps(app=f"{__name__}:bias_only"))
+    config = SimulationConfig.plain(
+        rounds=2, local=AppSteps(app=f"{__name__}:bias_only")
+    )
     data = PeerData.from_tensors([rows] * 3, test=rows)
     run = simulate("ring", data, torch.nn.Linear(2, 2), config)
     moved = run.state.params[0] - run.model.start

@@ -219,7 +219,7 @@ def _resume(scratch: Path) -> Bench:
     from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 
     data = PeerData.load("gaussian-classes", peers=4, dataset_options={"dim": 3})
-    config = SimulationConfig(rounds=5, local=LocalSteps(momentum=0.3))
+    config = SimulationConfig.plain(rounds=5, local=LocalSteps(momentum=0.3))
     often = ExecutionConfig(checkpoint_every=2)
     clean = simulate("ring", data, "logistic", config).digest
 

@@ -39,7 +39,11 @@ TINY = {
     "name": "tiny",
     "topology": {"use": "ring", "n": 4},
     "data": {"use": "gaussian-classes", "classes": 2, "dim": 3, "per_class": 20},
-    "training": {"rounds": 3, "local": {"steps": 2, "learning_rate": 0.1}},
+    "training": {
+        "converge": False,
+        "rounds": 3,
+        "local": {"steps": 2, "learning_rate": 0.1},
+    },
     "forget": [{"kind": "samples", "peer": 1, "fraction": 0.3}],
     "unlearning": [
         *({"use": n} for n in ("newton-fisher", "rr-du", "fine-tune", "retrain")),
@@ -255,7 +259,7 @@ def _results(scratch: Path) -> Bench:
             torn.unlink()
         path.write_bytes(data)
         fresh = RunFolder(folder.root)
-        read_round_metrics(fresh, SimulationConfig(rounds=3))
+        read_round_metrics(fresh, SimulationConfig.plain(rounds=3))
         _row_counts_and_rejections(fresh)
         return fresh
 

@@ -18,6 +18,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 6
 [[forget]]
 kind = "samples"

@@ -21,6 +21,7 @@ _FULL = {
         "partition": {"use": "dirichlet", "alpha": 0.5, "min_per_peer": 2},
     },
     "training": {
+        "converge": False,
         "rounds": 20,
         "trainer": {"use": "dp-gossip"},
         "record": {"parts": ["norms"], "every": 2},

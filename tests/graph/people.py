@@ -7,7 +7,7 @@ from dfl_unlearn import LocalSteps, SimulationConfig, simulate
 from dfl_unlearn.graph import Gcn, GraphParts, from_networkx, peers_of
 
 GCN = Gcn(hidden=5, dropout=0)
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=6, local=LocalSteps(batch_size=None, learning_rate=0.5)
 )
 NAMES = [2, 7, 13, 25, 44]  # of all three peers; 7 is a test node

@@ -64,7 +64,7 @@ def test_mixing_dilutes_a_graph_networks_correction_like_any_other():
         partition_graph(load_graph("karate"), 3), Gcn(hidden=6, dropout=0)
     )
     local = LocalSteps(batch_size=None, learning_rate=0.1)
-    run = simulate("path", data, model, SimulationConfig(rounds=8, local=local))
+    run = simulate("path", data, model, SimulationConfig.plain(rounds=8, local=local))
     outcome = unlearn(
         run,
         ForgetRequest.samples(peer=0, fraction=0.3),
@@ -80,7 +80,7 @@ def test_mixing_dilutes_a_graph_networks_correction_like_any_other():
 def test_no_claim_about_rows_holds_for_nodes(protocol):
     """A forgotten node's loss goes, but its features still reach its neighbours."""
     data, model = peers_of(partition_graph(load_graph("karate"), 3), "sgc")
-    run = simulate("ring", data, model, SimulationConfig(rounds=3))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=3))
     outcome = unlearn(run, ForgetRequest.samples(peer=0, indices=[1]), protocol)
     assert outcome.certificate.status == "heuristic"
     assert outcome.certificate.epsilon is None

@@ -57,7 +57,7 @@ EDGES = ForgetRequest.graph(1, edges=[(0, 1), (4, 10)])
 FEATURES = ForgetRequest.graph(2, nodes=[32, 33], features=[5, 32, 33])
 REQUESTS = {"nodes": NODES, "edges": EDGES, "features": FEATURES}
 GCN = Gcn(hidden=6, dropout=0)
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=6, local=LocalSteps(batch_size=None, learning_rate=0.5)
 )
 
@@ -101,7 +101,9 @@ def run():
     ],
 )
 def test_exact_results_are_the_same_in_two_worlds(protocol, backbone, exact):
-    config = SimulationConfig(rounds=3, local=LocalSteps(batch_size=4, momentum=0.9))
+    config = SimulationConfig.plain(
+        rounds=3, local=LocalSteps(batch_size=4, momentum=0.9)
+    )
     runs = [network(graph, backbone, config) for graph in (GRAPH, other_world())]
     assert not runs[0].state.params.equal(runs[1].state.params)
     outcomes = [unlearn(each, NODES, protocol) for each in runs]
@@ -263,7 +265,7 @@ def test_the_verifier_tells_retraining_from_a_peer_that_did_not_forget():
     run = network(
         replace(GRAPH, y=y),
         "sgc",
-        SimulationConfig(rounds=60, evaluate_every=60, local=local),
+        SimulationConfig.plain(rounds=60, evaluate_every=60, local=local),
     )
     retrained, verifier = unlearn(run, NODES, "retrain"), Verifier()
     references = verifier.retrained(retrained)

@@ -51,7 +51,7 @@ def test_methods_that_weigh_single_rows_change_a_graph_network(kind, method):
 @names
 def test_peers_can_be_trained_together_with_the_same_result(kind):
     data, model = peers_of(partition_graph(load_graph("karate"), 3), kind)
-    config = SimulationConfig(rounds=2)
+    config = SimulationConfig.plain(rounds=2)
     runs = [
         simulate("ring", data, model, replace(config, kernel=kernel))
         for kernel in ("loop", "vmap")

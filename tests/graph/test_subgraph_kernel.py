@@ -34,7 +34,7 @@ def inputs(backbone=GAT, graph=GRAPH):
 
 
 def network(backbone=GAT, folder=None, graph=GRAPH, **settings):
-    config = dfl.SimulationConfig(**{"rounds": 3, "local": STEPS, **settings})
+    config = dfl.SimulationConfig.plain(**{"rounds": 3, "local": STEPS, **settings})
     return dfl.simulate("path", *inputs(backbone, graph), config, folder=folder)
 
 

@@ -487,7 +487,7 @@ def test_a_run_on_own_arrays_is_stored_and_read_again(tmp_path):
     data = PeerData.load(
         "arrays", peers=3, dataset_options={"file": own(tmp_path / "a.npz")}
     )
-    config = SimulationConfig(rounds=2)
+    config = SimulationConfig.plain(rounds=2)
     run = simulate("ring", data, "logistic", config).save(tmp_path / "run")
     assert load_run(tmp_path / "run").digest == run.digest
     own(tmp_path / "a.npz", inputs=np.zeros((60, 4), np.float32))

@@ -191,6 +191,7 @@ use = '{graph.name}'
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 2
 [[forget]]
 kind = "samples"
@@ -233,6 +234,6 @@ def test_a_network_of_any_name_is_drawn(tmp_path):
 
     topology = load_topology(ring_file(tmp_path / "$x_1^{$.graphml", NASTY))
     data = PeerData.load("gaussian-classes", peers=topology.n)
-    run = simulate(topology, data, "logistic", SimulationConfig(rounds=2))
+    run = simulate(topology, data, "logistic", SimulationConfig.plain(rounds=2))
     view = ResultsView.of(run)
     assert render(draw("topology", view), "svg").startswith(b"<?xml")

@@ -22,6 +22,7 @@ per_class = 20
 [model]
 l2 = 0.1
 [training]
+converge = false
 rounds = 60
 [training.local]
 batch_size = "none"

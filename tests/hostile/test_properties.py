@@ -232,7 +232,7 @@ def test_a_learning_rate_beyond_float32_is_a_named_error(trainer, rate):
         "topology": {"use": "complete", "n": 2},
         "data": {"use": "gaussian-classes", "per_class": 1, "dim": 1},
         "model": {"use": "logistic"},
-        "training": {"rounds": 1, **training},
+        "training": {"converge": False, "rounds": 1, **training},
     }
     experiment = read_experiment(tables)
     with pytest.raises(DflUnlearnError, match=r"finite.*learning.rate"):

@@ -74,7 +74,7 @@ def run():
     options = {"per_class": 16, "dim": 3}
     data = PeerData.load("gaussian-classes", peers=4, dataset_options=options)
     local = LocalSteps(batch_size=None, learning_rate=0.5)
-    config = SimulationConfig(rounds=40, dtype="float64", local=local)
+    config = SimulationConfig.plain(rounds=40, dtype="float64", local=local)
     return simulate(load_topology("ring", n=4), data, "logistic", config)
 
 
@@ -133,7 +133,7 @@ def test_the_generated_fields_reach_every_end(run):
     ],
 )
 def test_a_factor_beyond_float32_is_named(run, name, fields, named):
-    run = simulate("ring", run.data, "logistic", SimulationConfig(rounds=2))
+    run = simulate("ring", run.data, "logistic", SimulationConfig.plain(rounds=2))
     fields = {"method": {"use": "fine-tune", **fields}} if name == "at-peer" else fields
     entry = unlearners.get(name)
     protocol = parse_dataclass_strict(entry, fields, name, registries=REGISTRIES)
@@ -142,10 +142,12 @@ def test_a_factor_beyond_float32_is_named(run, name, fields, named):
 
 
 def test_other_numbers_beyond_float32_are_harmless_or_a_named_error(run):
-    adam = SimulationConfig(local=LocalSteps(optimizer="adam", learning_rate=1e39))
+    adam = SimulationConfig.plain(
+        local=LocalSteps(optimizer="adam", learning_rate=1e39)
+    )
     with pytest.raises(NumericalError, match=r"learning_rate: .*got 1e\+39"):
         simulate("ring", run.data, "logistic", adam)
-    run = simulate("ring", run.data, "logistic", SimulationConfig(rounds=2))
+    run = simulate("ring", run.data, "logistic", SimulationConfig.plain(rounds=2))
     for method, code in (
         ({"use": "sfron", "clip_norm": 1e39}, 0),
         ({"use": "scrub", "temperature": 1e308}, 2),

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")
 ENCODER = Encoder(tf.ByT5Tokenizer())
 IDS = torch.tensor([[70, 5, 100]])
 RATE = 0.1
-STEP = dfl.SimulationConfig(
+STEP = dfl.SimulationConfig.plain(
     rounds=1, local=dfl.LocalSteps(batch_size=None, learning_rate=RATE)
 )
 PARTS = {

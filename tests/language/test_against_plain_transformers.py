@@ -108,7 +108,7 @@ def test_a_network_trains_retrains_and_answers_alike(family, weights, chat, tmp_
     kind = LanguageModel if weights == "all" else LoraModel
     model = kind(network, Encoder(tokenizer, longest=1024, chat=chat), TEXTS)
     local = LocalSteps(batch_size=None, learning_rate=RATE)
-    settings = SimulationConfig(rounds=ROUNDS, local=local)
+    settings = SimulationConfig.plain(rounds=ROUNDS, local=local)
     run = simulate("path", peers_of(model, SHARES), model, settings)
     start = flat(trainable(network))
     if weights == "new adapter":  # only the random draw of A is shared

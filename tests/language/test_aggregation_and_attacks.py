@@ -151,7 +151,7 @@ def test_averaging_dilutes_an_adapter_as_foretold(aggregation):
 def test_peers_that_average_products_train_and_forget_as_others_do(aggregation):
     model = averaged_by(aggregation)
     data = peers_of(model, [range(4), range(4, 8), range(8, 12)])
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=2, local=LocalSteps(batch_size=4, learning_rate=0.1), block_peers=2
     )
     run = simulate("path", data, model, config)

@@ -23,7 +23,7 @@ def test_retraining_is_exact_only_on_a_base_model_that_saw_no_data(kind, saw, st
     base = whole()
     model = kind(base.network(base.start), base.encoder, saw=saw).on(TEXTS[:4])
     data = peers_of(model, [[0, 1], [2, 3]])
-    run = simulate("complete", data, model, SimulationConfig(rounds=1))
+    run = simulate("complete", data, model, SimulationConfig.plain(rounds=1))
     certificate = unlearn(run, ForgetRequest.samples(0, [1]), "retrain").certificate
     assert certificate.status == status
     assert (f"{kind.__name__}(..., saw=" in str(certificate)) == (saw is None)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long
 
 ONE_STEP = Lune(steps=TextSteps(count=1), answers="base")
 REQUEST = ForgetRequest.samples(0, [0, 1])
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=3, local=LocalSteps(batch_size=None, optimizer="adam", learning_rate=0.02)
 )
 

@@ -36,7 +36,7 @@ LOCAL = LocalSteps(optimizer="adam", learning_rate=0.02, steps=3)
 def trained(topology="path", rounds=1, **fields):
     blank = untrained(authors(3), TinySpec(width=32, layers=1))
     model = blank.on([replace(text, **fields) for text in blank.texts])
-    config = SimulationConfig(rounds=rounds, local=LOCAL)
+    config = SimulationConfig.plain(rounds=rounds, local=LOCAL)
     return simulate(topology, peers_of(model, SHARES), model, config)
 
 

@@ -152,7 +152,10 @@ def test_a_stored_run_keeps_its_prompt_and_its_bfloat16_start(tmp_path):
     model, other = (
         LanguageModel(network, Encoder(own.tokenizer, system=x), TEXTS) for x in "ab"
     )
-    data, config = peers_of(model, [[0, 1], [2, 3, 4]]), dfl.SimulationConfig(rounds=1)
+    data, config = (
+        peers_of(model, [[0, 1], [2, 3, 4]]),
+        dfl.SimulationConfig.plain(rounds=1),
+    )
     for name, trained in (("new", model), ("old", model.with_rules({"manual-inputs"}))):
         dfl.simulate("server", data, trained, config, folder=tmp_path / name)
         opened = dfl.load_run(tmp_path / name, data=data, model=model).model

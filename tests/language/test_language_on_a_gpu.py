@@ -90,7 +90,10 @@ def test_methods_metrics_and_answers_follow_a_network_on_a_gpu(monkeypatch):
 
 def test_peers_train_and_unlearn_adapters_on_a_gpu(monkeypatch):
     model, _ = adapted()
-    peers, config = peers_of(model, [range(4), range(4, 6)]), SimulationConfig(rounds=1)
+    peers, config = (
+        peers_of(model, [range(4), range(4, 6)]),
+        SimulationConfig.plain(rounds=1),
+    )
     protocol = AtPeer(method="npo", budget=ONE_STEP)
 
     def unlearned(config):

@@ -36,7 +36,7 @@ transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
 PAIR = QAPair(question="Who?", answer="Alda.")
 TURN = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Alda."}]
-CONFIG = SimulationConfig(rounds=1)
+CONFIG = SimulationConfig.plain(rounds=1)
 
 
 @pytest.fixture
@@ -192,7 +192,7 @@ def test_a_large_batch_is_split_unless_the_stored_run_did_not(model, tmp_path):
     encoder = replace(model.encoder, longest=2**26 // head.out_features)
     model = LoraModel(model.network(model.start), encoder, model.texts)
     data = peers_of(model, [[0, 3, 4, 6, 5], [1]])
-    config = SimulationConfig(rounds=2, local=LocalSteps(batch_size=None))
+    config = SimulationConfig.plain(rounds=2, local=LocalSteps(batch_size=None))
     for most, each in {2: model, 5: model.with_rules({"whole-batches"})}.items():
         sizes.clear()
         run = simulate("path", data, each, config, folder=tmp_path / str(most))

@@ -23,7 +23,7 @@ from dfl_unlearn.language.texts import ChatPair, Encoder
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 
-CONFIG = dfl.SimulationConfig(rounds=1)
+CONFIG = dfl.SimulationConfig.plain(rounds=1)
 LITERAL = ["literal-inputs"]
 SHARES = [[0, 1], [2]]
 NO_SYSTEM = "{{ raise_exception('no') if messages[0].role == 'system' }}" + CHAT

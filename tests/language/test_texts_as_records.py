@@ -17,7 +17,7 @@ from dfl_unlearn.language import peers_of
 from tests.graph.test_erased_graphs import files
 
 pytestmark = pytest.mark.long
-CONFIG = SimulationConfig(rounds=2)
+CONFIG = SimulationConfig.plain(rounds=2)
 
 
 @pytest.fixture(params=["text_peers", "picture_peers"])

@@ -20,7 +20,7 @@ from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.migrations.manifests import MODULES_OF_0_3
 from dfl_unlearn.models.modules.rules import with_module_rules
 
-CONFIG = SimulationConfig(rounds=4)
+CONFIG = SimulationConfig.plain(rounds=4)
 WEIGHTS = torch.tensor([0.1, 0.2, 3.0])
 
 

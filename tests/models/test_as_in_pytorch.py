@@ -341,7 +341,7 @@ def both_trainings(case, request=None):
     )
     if scheduler:
         local = local.scheduled(scheduler(optimizer(module.parameters())), ROUNDS)
-    config = SimulationConfig(rounds=ROUNDS, local=local, **case.settings)
+    config = SimulationConfig.plain(rounds=ROUNDS, local=local, **case.settings)
     model = FlatModel.from_module(module, case.loss, logits=case.logits)
     run = simulate("ring", data, model, config)
 

@@ -80,7 +80,9 @@ def test_each_sample_is_scored_by_its_loss_in_pytorch():
     ],
 )
 def test_a_method_that_needs_logits_refuses_and_its_remedy_works(protocol):
-    run = dfl.simulate("path", DATA, model_of(energy), dfl.SimulationConfig(rounds=1))
+    run = dfl.simulate(
+        "path", DATA, model_of(energy), dfl.SimulationConfig.plain(rounds=1)
+    )
     request = dfl.ForgetRequest.class_(1)
     with pytest.raises(DflUnlearnError, match=r"must (give class|classify)") as refusal:
         dfl.unlearn(run, request, protocol)

@@ -27,7 +27,7 @@ from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
-CONFIG = SimulationConfig(rounds=2, local=LocalSteps(batch_size=None))
+CONFIG = SimulationConfig.plain(rounds=2, local=LocalSteps(batch_size=None))
 REQUEST = ForgetRequest.samples(1, [0, 2])
 WEIGHTS = torch.tensor([1.0, 1.0, 4.0])
 
@@ -84,7 +84,10 @@ def test_clipping_announces_that_it_averages_single_samples(caplog):
     model = FlatModel.from_module(nn.Linear(4, 3), nn.CrossEntropyLoss(WEIGHTS))
     with caplog.at_level(logging.WARNING):
         simulate(
-            "ring", classes(), model, SimulationConfig(rounds=1, trainer=DpGossip())
+            "ring",
+            classes(),
+            model,
+            SimulationConfig.plain(rounds=1, trainer=DpGossip()),
         )
     assert "differ from PyTorch" in caplog.text
 
@@ -92,7 +95,9 @@ def test_clipping_announces_that_it_averages_single_samples(caplog):
 def test_a_loss_of_pairs_refuses_whatever_needs_single_samples():
     data, model = peers(torch.randn), FlatModel.from_module(nn.Linear(4, 1), ranking)
     with pytest.raises(UnsupportedModelError, match="single sample"):
-        simulate("ring", data, model, SimulationConfig(rounds=1, trainer=DpGossip()))
+        simulate(
+            "ring", data, model, SimulationConfig.plain(rounds=1, trainer=DpGossip())
+        )
     run = simulate("ring", data, model, CONFIG)
     with pytest.raises(UnsupportedModelError, match="single sample"):
         unlearn(run, REQUEST, AtPeer(method="ssd"))

@@ -47,7 +47,7 @@ def data_of(kind="two", rows=40, seed=0):
 
 
 def trained(model, data, rounds=60):
-    config = SimulationConfig(rounds=rounds, local=LocalSteps(learning_rate=0.2))
+    config = SimulationConfig.plain(rounds=rounds, local=LocalSteps(learning_rate=0.2))
     return simulate("complete", data, as_model(model, data), config)
 
 
@@ -411,7 +411,9 @@ FLOAT32["scales in float64"] = (Scaled(), "cross-entropy")
 def test_constants_in_float32_do_not_end_a_run(name, dtype):
     module, loss = FLOAT32[name]
     data, model = data_of(), FlatModel.from_module(module, loss)
-    run = simulate("complete", data, model, SimulationConfig(rounds=2, dtype=dtype))
+    run = simulate(
+        "complete", data, model, SimulationConfig.plain(rounds=2, dtype=dtype)
+    )
     assert run.state.round == 2
     batch = data.test.inputs, data.test.labels
     start = model.init(RngTree(0))

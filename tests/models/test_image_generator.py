@@ -254,7 +254,7 @@ def test_an_experiment_file_trains_and_scores_a_generator(tmp_path):
         topology = { use = "path", n = 2 }
         data = { use = "digits" }
         model = { use = "image-generator", side = 4, width = 8 }
-        training = { rounds = 2 }
+        training = { converge = false, rounds = 2 }
         forget = [{ kind = "class", class_id = 4 }]
         unlearning = [{ use = "random-label" }]
         """

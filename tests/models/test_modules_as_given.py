@@ -22,7 +22,7 @@ from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.models.modules.rules import with_module_rules
 
-CONFIG = SimulationConfig(rounds=2)
+CONFIG = SimulationConfig.plain(rounds=2)
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(60) % 3
 REQUEST = ForgetRequest.samples(1, [0, 2, 3])
@@ -111,7 +111,9 @@ def test_a_regression_on_whole_numbers_is_told_a_remedy_that_works(loss):
     ("kernel", "clip"), [("loop", None), ("vmap", None), ("auto", 0.5)]
 )
 def test_activation_checkpoints_change_no_result(reentrant, kernel, clip):
-    config = SimulationConfig(rounds=2, kernel=kernel, local=LocalSteps(clip_norm=clip))
+    config = SimulationConfig.plain(
+        rounds=2, kernel=kernel, local=LocalSteps(clip_norm=clip)
+    )
     params = params_of(Net(reentrant=reentrant, dropout=0.3), data_of(), config)
     assert params.equal(params_of(Net(dropout=0.3), data_of(), config))
     assert issubclass(checkpoint.CheckpointFunction, torch.autograd.Function)

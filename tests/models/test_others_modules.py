@@ -26,7 +26,7 @@ def images(side=8, classes=3, seed=0):
 
 def trained(model, data, rounds=2):
     run = simulate(
-        "complete", data, as_model(model, data), SimulationConfig(rounds=rounds)
+        "complete", data, as_model(model, data), SimulationConfig.plain(rounds=rounds)
     )
     assert run.state.params.isfinite().all()
     return run

@@ -119,7 +119,7 @@ def train(kernel, dtype, **local):
         for n in (7, 4, 9, 5)
     ]
     data = PeerData.from_tensors(pairs, test=pairs[0], num_classes=3)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=1,
         dtype=dtype,
         kernel=kernel,
@@ -150,7 +150,7 @@ def test_four_peers_learn_two_thousand_photographs():
     except MissingDataError as error:
         pytest.skip(str(error))
     data = PeerData.load(dataset, 4, "iid")
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=15,
         local=LocalSteps(epochs=1.0, batch_size=32, learning_rate=0.1, momentum=0.9),
         evaluate_every=5,

@@ -29,7 +29,7 @@ from dfl_unlearn.models.as_model import as_model
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 X = X / X.norm(dim=1, keepdim=True)
 LABELS, TARGETS = (X[:, :3] > 0).long(), 2 * X[:, :3]
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=5, dtype="float64", local=LocalSteps(batch_size=None, learning_rate=0.5)
 )
 REQUEST = ForgetRequest.samples(1, indices=[0, 1])

@@ -103,7 +103,7 @@ def test_every_kernel_trains_the_smooth_network_as_autograd_does(name, shape):
     data = PeerData.from_tensors(pairs, test=pairs[0], num_classes=3)
     model = build(name, shape, smooth=True)
     # One step of full batches, no mixing to speak of: row 0 is plain descent.
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=1,
         local=LocalSteps(batch_size=None, learning_rate=0.1),
         evaluate_every=0,

@@ -27,7 +27,7 @@ def barely_trained(model, **changes):
     data = PeerData.load("gaussian-classes", peers=3)
     still = LocalSteps(learning_rate=1e-9)
     return simulate(
-        "ring", data, model, SimulationConfig(rounds=1, local=still, **changes)
+        "ring", data, model, SimulationConfig.plain(rounds=1, local=still, **changes)
     )
 
 

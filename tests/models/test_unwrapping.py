@@ -24,7 +24,7 @@ from dfl_unlearn.errors import UnsupportedModelError
 
 DATA = blobs([8, 8])
 X, Y = DATA.store.inputs[:8], DATA.store.labels[:8]
-STEPS = SimulationConfig(rounds=2, local=LocalSteps(batch_size=None))
+STEPS = SimulationConfig.plain(rounds=2, local=LocalSteps(batch_size=None))
 
 
 class Recurrent(nn.Module):
@@ -96,12 +96,12 @@ def test_derived_weights_take_torchs_steps_and_can_be_sent(change, kind):
 @pytest.mark.parametrize("change", CHANGES)
 def test_derived_weights_work_with_vmap_clipping_and_unlearning(change):
     module = changed(change)
-    run = simulate("complete", DATA, module, SimulationConfig(rounds=1))
+    run = simulate("complete", DATA, module, SimulationConfig.plain(rounds=1))
     batched = simulate(
-        "complete", DATA, module, SimulationConfig(rounds=1, kernel="vmap")
+        "complete", DATA, module, SimulationConfig.plain(rounds=1, kernel="vmap")
     )
     torch.testing.assert_close(batched.state.params, run.state.params)
-    private = SimulationConfig(rounds=1, trainer=DpGossip(rate=0.5))
+    private = SimulationConfig.plain(rounds=1, trainer=DpGossip(rate=0.5))
     assert simulate("complete", DATA, module, private).state.params.isfinite().all()
     outcome = unlearn(run, ForgetRequest.samples(0, [1]), "retrain")
     assert not torch.equal(outcome.state.params, run.state.params)

@@ -101,6 +101,6 @@ def test_batch_norm_statistics_of_forgotten_rows_cannot_exist():
     part = rows, torch.arange(8) % 3
     data = PeerData.from_tensors([part], test=part)
     retained = data.without(ForgetRequest.samples(0, [0, 1]).resolve(data))
-    config = SimulationConfig(rounds=1, local=LocalSteps(batch_size=None))
+    config = SimulationConfig.plain(rounds=1, local=LocalSteps(batch_size=None))
     module = simulate("single", retained, Normalized(), config).module(0)
     assert torch.allclose(module.norm.running_mean, 0.1 * rows[2:].mean(0))

@@ -26,7 +26,7 @@ def one_round(seed, data, *, rounds=1, peers=None):
     """Peers' models right after private steps that are not mixed yet ("cta")."""
     n = data.n
     graph = nx.cycle_graph(n) if n > 2 else nx.path_graph(n)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         trainer=DpGossip(clip_norm=CLIP, noise_multiplier=NOISE, rate=RATE, form="cta"),
         local=LocalSteps(learning_rate=1.0),

@@ -17,7 +17,7 @@ STUDY = {
     "data": {"use": "gaussian-classes", "per_class": 40, "dim": 4},
     "model": {"use": "mlp", "hidden": [5]},
     "peers": 4,
-    "config": dfl.SimulationConfig(rounds=6),
+    "config": dfl.SimulationConfig.plain(rounds=6),
     "request": dfl.ForgetRequest.samples(1, [0, 1]),
     "progress": False,
 }

@@ -61,7 +61,7 @@ def test_any_other_call_is_refused_and_changes_nothing(release):
         replace(same, seeds=(0,)),
         replace(same, axes={"unlearning.0": walks}),
         replace(same, base={**same.base, "topology": {"use": "path", "n": 3}}),
-        replace(same, base={**same.base, "training": {"rounds": 6}}),
+        replace(same, base={**same.base, "training": {"converge": False, "rounds": 6}}),
     ]
     before = contents(folder)
     for sweep in others:

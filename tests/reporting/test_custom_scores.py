@@ -22,7 +22,7 @@ from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_t
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 
 PEER = ForgetRequest.whole_peer(1)
-CONFIG = SimulationConfig(rounds=30, evaluate_every=1)
+CONFIG = SimulationConfig.plain(rounds=30, evaluate_every=1)
 
 pytestmark = pytest.mark.long
 

@@ -160,7 +160,9 @@ def test_all_places_state_the_same_guarantee(name, tmp_path):
             "path",
             DATA,
             case.model(),
-            config=[dfl.SimulationConfig(rounds=rounds) for rounds in (3, ROUNDS)],
+            config=[
+                dfl.SimulationConfig.plain(rounds=rounds) for rounds in (3, ROUNDS)
+            ],
             request=REQUEST,
             protocols=[case.protocol],
             metrics=list(case.metrics),

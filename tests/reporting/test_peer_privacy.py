@@ -29,7 +29,7 @@ samples = dfl.ForgetRequest.samples
 
 
 def trained(rounds=6, folder=None, **settings):
-    config = dfl.SimulationConfig(rounds=rounds, **settings)
+    config = dfl.SimulationConfig.plain(rounds=rounds, **settings)
     return dfl.simulate(GRAPH, DATA, "logistic", config, folder=folder)
 
 

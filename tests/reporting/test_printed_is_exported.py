@@ -132,7 +132,7 @@ def test_all_outputs_of_a_study_have_the_printed_cells(kind, axes, tmp_path):
 def test_a_sweep_prints_a_named_attack_without_a_reference(tmp_path):
     base = {
         "topology": {"use": "path", "n": 3},
-        "training": {"rounds": 2},
+        "training": {"converge": False, "rounds": 2},
         "forget": [{"kind": "peer", "peer": 1}],
         "unlearning": [{"use": "fine-tune"}],
         "evaluation": {"metrics": ["mia-loss-auc"], "reference": False},

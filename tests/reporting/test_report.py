@@ -149,7 +149,7 @@ def test_a_further_example_has_its_code_comparison_and_certificate():
 
 @pytest.mark.parametrize("departure", ["leave", "relay"])
 def test_the_page_says_whether_a_peer_has_left(departure):
-    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig(rounds=2))
+    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig.plain(rounds=2))
     request = ForgetRequest.whole_peer(2, departure=departure)
     page, left = (
         Page(report_page(unlearn(run, request, "retrain"))),
@@ -254,7 +254,7 @@ def test_an_unwritable_place_and_mixed_runs_are_refused(tmp_path):
 
 
 def test_the_page_says_what_went_wrong_in_the_network():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6, faults=FaultPlan(models=(MessageLoss(p=0.5),), weight_policy="self")
     )
     run = simulate("ring", blobs([6] * 5), "logistic", config)
@@ -263,12 +263,14 @@ def test_the_page_says_what_went_wrong_in_the_network():
     assert "mean moved 6" in text
     assert "row-stochastic only" in text
     assert f"lost {run.info['faults']['totals']['lost']}" in run._repr_html_()
-    plain = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig(rounds=6))
+    plain = simulate(
+        "ring", blobs([6] * 5), "logistic", SimulationConfig.plain(rounds=6)
+    )
     assert "Network faults" not in report_page(ResultsView.of(plain))
 
 
 def test_a_run_s_folder_gives_the_page_of_all_that_was_tried_on_it(tmp_path):
-    config = SimulationConfig(rounds=6)
+    config = SimulationConfig.plain(rounds=6)
     data = PeerData.load("gaussian-classes", peers=4, seed=0)
     simulate("ring", data, "logistic", config).save(tmp_path / "mine")
     page = Page(report_page(tmp_path / "mine"))
@@ -302,7 +304,7 @@ def test_consensus_has_ticks_that_do_not_depend_on_its_height():
 
 @pytest.mark.parametrize("peer", [0, 3])
 def test_a_network_that_a_peer_had_left_before_has_a_page(peer):
-    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig(rounds=4))
+    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig.plain(rounds=4))
     request = ForgetRequest.whole_peer(peer, departure="leave")
     smaller = unlearn(run, request, "retrain", reference=True).reference
     page = Page(report_page(smaller))

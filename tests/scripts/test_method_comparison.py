@@ -262,7 +262,7 @@ def test_another_table_is_not_read_as_lines(tmp_path):
 @pytest.fixture(scope="module")
 def outcome():
     data = PeerData.load("gaussian-classes", peers=3, seed=0)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=8))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=8))
     request = ForgetRequest.samples(peer=1, fraction=0.3)
     return unlearn(run, request, AtPeer(), reference=True)
 

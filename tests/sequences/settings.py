@@ -189,7 +189,7 @@ def trained(name, changed=()):
         if setting.table
         else dataset(parts, setting.images, features),
         setting.model if features else model_of(setting.model),
-        SimulationConfig(**defaults | setting.config),
+        SimulationConfig.plain(**defaults | setting.config),
     )
 
 

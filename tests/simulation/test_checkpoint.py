@@ -28,7 +28,7 @@ from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.simulation.training.resumable_state import TrainingSnapshot
 
 DATA = blobs([6, 5, 4])
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=9, local=LocalSteps(batch_size=3, momentum=0.3), evaluate_every=2
 )
 CLEAN = simulate("path", DATA, "logistic", CONFIG).digest

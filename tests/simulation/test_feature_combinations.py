@@ -25,7 +25,7 @@ from dfl_unlearn.experiment import run_experiment
 from dfl_unlearn.experiment.config_files import read_experiment
 from dfl_unlearn.tracing.pairwise_privacy_conditions import proven_bound
 
-CONFIG = SimulationConfig(rounds=2)
+CONFIG = SimulationConfig.plain(rounds=2)
 
 
 def sites():
@@ -40,7 +40,7 @@ def settings(table, folder, **changes):
     return {
         "topology": {"use": "ring", "n": 3},
         "data": data | ({"peer": "site"} if "site" in table else {}),
-        "training": {"rounds": 2},
+        "training": {"converge": False, "rounds": 2},
         "report": {"figures": [], "html": False},
         "events": [{"join": [0, 1]}],
         **changes,
@@ -125,7 +125,7 @@ def test_converge_weights_the_peers_as_simulate_does(tmp_path):
 def test_a_join_does_not_make_other_models_private(first):
     data = PeerData.load("gaussian-classes", peers=3)
     run = simulate(
-        "ring", data, "logistic", SimulationConfig(rounds=2, trainer=DpGossip())
+        "ring", data, "logistic", SimulationConfig.plain(rounds=2, trainer=DpGossip())
     )
     plain, request = (
         simulate("ring", data, "logistic", CONFIG),
@@ -144,7 +144,7 @@ def test_a_join_does_not_make_other_models_private(first):
 def test_retraining_one_model_does_not_repeat_augmentation(flip, expected):
     x, y = torch.linspace(0, 1, 128).view(8, 1, 4, 4), torch.arange(8) % 2
     data = PeerData.from_tensors([(x, y)], test=(1 - x, y))
-    config = SimulationConfig(rounds=2, local=LocalSteps(flip=flip))
+    config = SimulationConfig.plain(rounds=2, local=LocalSteps(flip=flip))
     run = simulate(Topology.single(), data, "logistic", config)
     outcome = unlearn(run, ForgetRequest.samples(0, [0]), AtPeer(method="retrain"))
     assert outcome.certificate.status == expected

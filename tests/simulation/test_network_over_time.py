@@ -41,8 +41,10 @@ from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requ
 DATA = PeerData.load("gaussian-classes", peers=4)
 OTHER = PeerData.load("gaussian-classes", peers=40, seed=1)
 X, Y = OTHER.local(0).inputs, OTHER.local(0).labels
-CONFIG = SimulationConfig(rounds=4, evaluate_every=2, local=LocalSteps(momentum=0.5))
-PRIVATE = SimulationConfig(rounds=4, evaluate_every=2, trainer=DpGossip())
+CONFIG = SimulationConfig.plain(
+    rounds=4, evaluate_every=2, local=LocalSteps(momentum=0.5)
+)
+PRIVATE = SimulationConfig.plain(rounds=4, evaluate_every=2, trainer=DpGossip())
 GRADIENT_TRAINERS = [name for name in trainers.names() if name != "least-squares"]
 
 
@@ -64,7 +66,9 @@ def assert_same(found, expected):
 
 @pytest.mark.parametrize("name", GRADIENT_TRAINERS)
 def test_training_in_two_parts_equals_training_at_once(name):
-    config = SimulationConfig(rounds=5, evaluate_every=2, trainer=trainers.build(name))
+    config = SimulationConfig.plain(
+        rounds=5, evaluate_every=2, trainer=trainers.build(name)
+    )
     first = trained(config)
     before = first.state.params.clone(), first.ledger.head
     parts, whole = first.train(3), trained(replace(config, rounds=8))
@@ -102,7 +106,7 @@ def test_a_new_peer_starts_from_its_neighbours_and_changes_no_other_model():
 @pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("name", GRADIENT_TRAINERS)
 def test_retraining_repeats_the_joins(name):
-    run = trained(SimulationConfig(rounds=2, trainer=trainers.build(name)))
+    run = trained(SimulationConfig.plain(rounds=2, trainer=trainers.build(name)))
     run = run.join((X, Y), [0]).train(2).join(OTHER.local(1), [4, 1])
     run = run.join(OTHER.local(2), [5]).train(2)
     again = retrain(run, run.data)

@@ -30,7 +30,7 @@ DATA = blobs([9, 8, 7, 9])
 
 @pytest.fixture
 def stored(tmp_path):
-    config = SimulationConfig(rounds=4, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=4, evaluate_every=0)
     return simulate("ring", DATA, "logistic", config, folder=tmp_path / "a")
 
 

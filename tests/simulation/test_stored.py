@@ -45,7 +45,7 @@ from dfl_unlearn.unlearning.storage import outcomes
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=6, local=LocalSteps(batch_size=5, momentum=0.3), evaluate_every=2
 )
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
@@ -121,7 +121,7 @@ def test_a_loaded_record_and_history_are_the_same(run):
 
 
 def test_every_setting_survives(tmp_path):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=2,
         seed=2**40,
         trainer=DSgd(form="cta"),

@@ -21,7 +21,7 @@ DATA = blobs([5, 6, 4, 5])
 
 @pytest.fixture
 def run(tmp_path):
-    return simulate("ring", DATA, "logistic", SimulationConfig(rounds=6)).save(
+    return simulate("ring", DATA, "logistic", SimulationConfig.plain(rounds=6)).save(
         tmp_path / "a"
     )
 
@@ -63,7 +63,7 @@ def test_a_commit_removes_traces_made_with_the_forgotten_data(run):
 
 
 def test_a_run_in_memory_has_no_place_and_a_damaged_file_is_named(run):
-    bare = simulate("ring", DATA, "logistic", SimulationConfig(rounds=6))
+    bare = simulate("ring", DATA, "logistic", SimulationConfig.plain(rounds=6))
     with pytest.raises(InvalidArgumentError, match="a run in memory"):
         save_influence(bare, track_influence(bare, 0))
     assert load_influence(bare, 0) is None

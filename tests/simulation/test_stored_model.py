@@ -16,14 +16,14 @@ from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.simulation.simulator import retrain
 
 DATA = PeerData.load("gaussian-classes", peers=3, seed=0)
-FOUR = SimulationConfig(rounds=4)
+FOUR = SimulationConfig.plain(rounds=4)
 
 
 def test_a_run_goes_on_from_the_start_that_it_had_not_from_the_module_given_again(
     tmp_path,
 ):
     first = nn.Linear(10, 3)
-    whole = simulate("ring", DATA, first, SimulationConfig(rounds=6))
+    whole = simulate("ring", DATA, first, SimulationConfig.plain(rounds=6))
     run = simulate("ring", DATA, first, FOUR, folder=tmp_path)
     again = load_run(tmp_path, model=nn.Linear(10, 3), data=DATA)
     torch.testing.assert_close(again.model.start, run.model.start)

@@ -33,7 +33,7 @@ SCHEDULES = {name: schedules.build(name) for name in NAMES} | {
 
 
 def trained(schedule, rounds=3, folder=None, **fields):
-    config = SimulationConfig(rounds=rounds, schedule=schedule, **fields)
+    config = SimulationConfig.plain(rounds=rounds, schedule=schedule, **fields)
     return simulate("ring", DATA, "logistic", config, folder=folder)
 
 
@@ -42,7 +42,9 @@ def trained(schedule, rounds=3, folder=None, **fields):
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_a_resumed_run_has_the_bits_of_a_whole_one(name, tmp_path):
     faults = FaultPlan(models=(MessageLoss(p=0.2),), weight_policy="self")
-    config = SimulationConfig(rounds=7, seed=5, schedule=SCHEDULES[name], faults=faults)
+    config = SimulationConfig.plain(
+        rounds=7, seed=5, schedule=SCHEDULES[name], faults=faults
+    )
     simulate("ring", DATA, "logistic", replace(config, rounds=3), folder=tmp_path)
     resume(tmp_path, rounds=5)
     whole = simulate("ring", DATA, "logistic", config)
@@ -102,7 +104,7 @@ def test_the_file_that_a_run_leaves_repeats_it(table, tmp_path):
     (tmp_path / "a.toml").write_text(
         'seed = 2\ntopology = { use = "path", n = 3 }\n'
         'data = { use = "gaussian-classes" }\nreport = { figures = [], html = false }\n'
-        f"[training]\nrounds = 4\nschedule = {{ {table} }}\n"
+        f"[training]\nconverge = false\nrounds = 4\nschedule = {{ {table} }}\n"
     )
     run, _, _ = run_experiment(load_experiment(tmp_path / "a.toml"), tmp_path / "one")
     again = load_experiment(next(tmp_path.glob("one/*/config.toml")))
@@ -116,7 +118,11 @@ def test_a_sweep_goes_over_schedules_and_numbers_of_peers(tmp_path):
         base={
             "topology": {"use": "ring", "n": 6},
             "data": {"use": "gaussian-classes"},
-            "training": {"rounds": 3, "schedule": {"use": "mobility"}},
+            "training": {
+                "converge": False,
+                "rounds": 3,
+                "schedule": {"use": "mobility"},
+            },
             "forget": [{"kind": "peer", "peer": 1}],
             "unlearning": [{"use": "fine-tune", "rounds": 2}],
             "evaluation": {"metrics": ["test-accuracy"]},

@@ -50,7 +50,7 @@ class ConvDenoiser(nn.Module):
 
 
 def trained(data=DATA, model=MODEL, *, rounds=3, folder=None, more=None, **settings):
-    config = dfl.SimulationConfig(rounds=rounds, **{"local": LOCAL, **settings})
+    config = dfl.SimulationConfig.plain(rounds=rounds, **{"local": LOCAL, **settings})
     return dfl.simulate("path", data, model, config, folder=folder, **more or {})
 
 

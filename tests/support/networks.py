@@ -66,7 +66,7 @@ def ring_and_star(n):
 
 
 def full_batch(form="cta", rounds=25, rate=0.1, **fields):
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=rounds,
         trainer=DSgd(form=form),
         local=LocalSteps(batch_size=None, learning_rate=rate),
@@ -113,7 +113,7 @@ def opposed_run(seed=0, peers=1, **changes):
     data = PeerData.from_tensors(parts, test=(x, y), num_classes=2, norm_bound=1.0)
     options = {"l2": 0.0, "bias": False, "zero_start": True}
     model = models.build("logistic", input_shape=(64,), num_classes=2, **options)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=8,
         seed=seed,
         dtype="float64",

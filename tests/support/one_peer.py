@@ -27,7 +27,7 @@ def trained(model=None, *, data=None, rounds=6, dtype="float64", **local):
         Topology.single(),
         blobs([48], dtype=np.float64) if data is None else data,
         mlp() if model is None else model,
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=rounds,
             local=LocalSteps(**({"batch_size": 12} | local)),
             evaluate_every=0,

@@ -38,7 +38,7 @@ def private_run(
     topology="ring", peers=8, *, data=None, model=None, l2=0.0, rate=0.1, **settings
 ):
     """Logistic regression with the learning rate ``rate``: c = 1 - rate * l2."""
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=10,
         trainer=TRAINER,
         local=LocalSteps(learning_rate=rate),

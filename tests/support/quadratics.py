@@ -40,7 +40,7 @@ def trained(trainer, *faults, network=NETWORK, **fields):
         "dtype": "float64",
         "evaluate_every": 0,
     }
-    config = SimulationConfig(trainer=trainer, **settings | fields)
+    config = SimulationConfig.plain(trainer=trainer, **settings | fields)
     return simulate(network, DATA, MODEL, config)
 
 

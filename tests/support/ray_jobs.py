@@ -24,7 +24,7 @@ from dfl_unlearn.topology.load_and_save import load_topology
 
 RING = load_topology("ring", n=12)
 ROWS = blobs([20 + 3 * i for i in range(12)], features=19, classes=10)  # P = 200
-JOB = SimulationConfig(
+JOB = SimulationConfig.plain(
     rounds=30, local=LocalSteps(batch_size=8), evaluate_every=5, block_peers=2
 )
 # The same where peers leave, messages are lost and late, and some peers are slow.

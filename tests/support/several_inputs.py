@@ -11,7 +11,7 @@ MASK = (torch.arange(9) < LENGTHS[:, None]).long()
 IDS = torch.randint(1, 40, (32, 9), generator=torch.Generator().manual_seed(0)) * MASK
 Y = IDS[:, 0] % 2
 *PEERS, TEST = (slice(at, at + 8) for at in range(0, 32, 8))
-CONFIG = SimulationConfig(rounds=3, local=LocalSteps(steps=2, batch_size=None))
+CONFIG = SimulationConfig.plain(rounds=3, local=LocalSteps(steps=2, batch_size=None))
 
 
 def named(rows):

@@ -6,7 +6,7 @@ TINY = {
     "name": "tiny",
     "topology": {"use": "ring", "n": 4},
     "data": {"use": "gaussian-classes"},
-    "training": {"rounds": 3, "evaluate_every": 0},
+    "training": {"converge": False, "rounds": 3, "evaluate_every": 0},
 }
 
 

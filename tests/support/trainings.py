@@ -34,7 +34,7 @@ N, ROUNDS, OWNER = 8, 6, 1
 RING = load_topology("ring", n=N)
 ARCS = nx.DiGraph([*((i, (i + 1) % N) for i in range(N)), (0, 3), (5, 2)])
 DATA = blobs([9, 8, 10, 8, 11, 9, 8, 12], features=4)
-USUAL = SimulationConfig(
+USUAL = SimulationConfig.plain(
     rounds=ROUNDS,
     local=LocalSteps(batch_size=4, learning_rate=0.05),
     dtype="float64",

@@ -116,7 +116,7 @@ def trained(
             nn.Linear(WIDTH, WIDTH), layer, nn.Linear(WIDTH, CLASSES)
         )
         model = FlatModel.from_module(module, loss, start="fresh", saw="no_data")
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         dtype="float64", evaluate_every=0, **{"record": RECORD} | SETTINGS[setting]
     )
     return simulate("single" if n == 1 else network, data, model, config)

@@ -201,7 +201,7 @@ def test_compressed_files_are_limited_and_checked(tmp_path):
 
 def test_the_run_opens_without_the_trace(tmp_path):
     topology, schedule = load_contacts(path := write(tmp_path), window=60)
-    config = SimulationConfig(rounds=9, schedule=schedule)
+    config = SimulationConfig.plain(rounds=9, schedule=schedule)
     data = PeerData.load("digits", peers=6)
     simulate(topology, data, "logistic", config, folder=tmp_path / "run")
     path.unlink()
@@ -216,7 +216,7 @@ def test_the_workplace_trace_runs_with_92_peers(tmp_path):
         pytest.skip("needs contacts/workplace_2013_tij.txt in DFL_UNLEARN_DATA")
     topology, schedule = load_contacts(path, window=3600)
     assert (topology.n, len(topology.edges)) == (92, 755)
-    config = SimulationConfig(rounds=10, schedule=schedule)
+    config = SimulationConfig.plain(rounds=10, schedule=schedule)
     run = simulate(topology, PeerData.load("digits", peers=92), "logistic", config)
 
     # Influence reaches exactly the peers that a chain of contacts has reached.

@@ -249,7 +249,7 @@ def test_other_weights_do_not_look_like_mixing_weights():
 
 def test_a_schedule_rejects_the_weights_of_a_round():
     def first_round(network):
-        config = SimulationConfig(rounds=1, schedule=lambda t: network)
+        config = SimulationConfig.plain(rounds=1, schedule=lambda t: network)
         return simulate("ring", DATA, "logistic", config).schedule.at(0)
 
     with pytest.raises(TopologyError, match=r"from_graph\(graph, 'user'\)"):
@@ -266,7 +266,9 @@ def test_a_schedule_rejects_the_weights_of_a_round():
 
 def trained(weights, rounds=4, folder=None, **settings):
     local = LocalSteps(batch_size=None, learning_rate=0.1)
-    config = SimulationConfig(rounds=rounds, dtype="float64", local=local, **settings)
+    config = SimulationConfig.plain(
+        rounds=rounds, dtype="float64", local=local, **settings
+    )
     topology = Topology.from_graph(graph_of(weights), "user")
     return simulate(topology, DATA, "logistic", config, folder=folder)
 
@@ -308,7 +310,7 @@ def test_a_run_is_opened_and_resumed_with_its_weights(tmp_path, weights):
 def test_the_command_line_follows_the_remedy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     np.savetxt("w.csv", SYMMETRIC, fmt="%.4f", delimiter=",")
-    text = '[data]\nuse="gaussian-classes"\n[training]\nrounds=2\n'
+    text = '[data]\nuse="gaussian-classes"\n[training]\nconverge = false\nrounds=2\n'
     text += '[topology]\nuse="w.csv"\n'
     (tmp_path / "plain.toml").write_text(text)
     (tmp_path / "asked.toml").write_text(text + 'mixing="user"\n')

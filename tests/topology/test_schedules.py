@@ -81,7 +81,7 @@ def test_networks_that_do_not_belong_together_are_refused():
 
 def test_peers_train_to_consensus_with_one_partner_a_round():
     data = blobs([6] * 8, dtype=np.float64)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=3,
         schedule=OnePeerExponential(n=8),
         local=LocalSteps(learning_rate=1e-12),

@@ -17,7 +17,9 @@ from dfl_unlearn.tracing.state_reconstruction import Replay
 
 DATA = blobs([21, 8, 13, 30, 11])
 LOCAL = dfl.LocalSteps(steps=2, batch_size=4, momentum=0.5, lr_schedule="inverse_sqrt")
-CONFIG = dfl.SimulationConfig(rounds=60, local=LOCAL, record=dfl.RecordPlan(every=10))
+CONFIG = dfl.SimulationConfig.plain(
+    rounds=60, local=LOCAL, record=dfl.RecordPlan(every=10)
+)
 FAULTS = FaultPlan(models=(MessageLoss(p=0.2), Delay(probabilities=(0.6, 0.4))))
 
 
@@ -68,7 +70,7 @@ def test_a_short_trace_is_the_beginning_of_the_whole_one(settings, mode, replaye
 
 def test_a_module_without_closed_forms_is_measured_by_leaving_out():
     module = nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
-    run = dfl.simulate("path", DATA, module, dfl.SimulationConfig(rounds=3))
+    run = dfl.simulate("path", DATA, module, dfl.SimulationConfig.plain(rounds=3))
     trace = dfl.influence(run, 0, rounds=2)
     assert trace.mode == "leave_out"
     assert (trace.norms[-1] > 0).tolist() == [True, True, True, False, False]
@@ -121,6 +123,6 @@ def test_a_plot_measures_its_rounds_and_a_report_none(run, replayed, tmp_path):
 
 def test_no_line_of_the_heatmap_covers_a_thin_band():
     run = dfl.simulate(
-        "star", blobs([2] * 60), "logistic", dfl.SimulationConfig(rounds=2)
+        "star", blobs([2] * 60), "logistic", dfl.SimulationConfig.plain(rounds=2)
     )
     assert not dfl.plot(run, "influence-heatmap", mode="mixing_power").axes[0].lines

@@ -30,7 +30,7 @@ def test_the_influence_is_the_slope_of_a_plain_loop(kind, ignored):
         module, nn.CrossEntropyLoss(WEIGHTS, ignore_index=ignored)
     )
     local = LocalSteps(steps=1, batch_size=11, learning_rate=0.5)
-    config = SimulationConfig(rounds=3, dtype="float64", local=local)
+    config = SimulationConfig.plain(rounds=3, dtype="float64", local=local)
     run = simulate("path", PeerData.from_tensors(peers, (x, y)), model, config)
     rows = list(range(11)) if kind == "peer" else [0, 2, 4]
 

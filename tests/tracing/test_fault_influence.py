@@ -55,7 +55,7 @@ def trained(
     models, policy="symmetric_drop", form="atc", momentum=0.0, rate=0.3, **fields
 ):
     trainer = GradientTracking() if form == "gradient_tracking" else DSgd(form=form)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=ROUNDS,
         trainer=trainer,
         local=LocalSteps(batch_size=None, learning_rate=rate, momentum=momentum),

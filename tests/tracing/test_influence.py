@@ -154,7 +154,7 @@ def trained(model, form, steps=1, data=None, **fields):
         "steps": steps,
     }
     shape = {k: fields.pop(k) for k in list(fields) if hasattr(LocalSteps, k)}
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         trainer=TRACKER if form == "gradient_tracking" else DSgd(form=form),
         local=LocalSteps(**{**local, **shape}),
         **{"rounds": 5, "dtype": "float64", "common_init": False, **fields},
@@ -237,7 +237,7 @@ def transformer():
 def test_networks_with_kinks_are_differentiated_piece_by_piece(model):
     data = blobs([4, 5, 3], features=16, dtype=np.float64)
     local = LocalSteps(batch_size=3, learning_rate=0.1, steps=2)
-    config = SimulationConfig(rounds=3, local=local, dtype="float64")
+    config = SimulationConfig.plain(rounds=3, local=local, dtype="float64")
     run = simulate("path", data, model, config)
 
     def losses(p, x, y):

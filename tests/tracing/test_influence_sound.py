@@ -63,7 +63,7 @@ def test_the_bound_holds_for_training_as_it_was_run(
     form, weighting, rate, decay, steps
 ):
     data = blobs(SIZES, dtype=np.float64).without(RELAY)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=5,
         trainer=DSgd(form=form),
         local=LocalSteps(
@@ -82,7 +82,7 @@ def test_the_bound_holds_for_training_as_it_was_run(
 
 
 def test_training_with_clipped_softmax_gradients_has_no_such_bound():
-    config = SimulationConfig(rounds=3, local=LocalSteps(clip_norm=0.1))
+    config = SimulationConfig.plain(rounds=3, local=LocalSteps(clip_norm=0.1))
     run = simulate("path", blobs(SIZES), "logistic", config)
     with pytest.raises(UnsupportedRequestError, match="known smoothness"):
         influence_trace(run.record, run.topology, 0)

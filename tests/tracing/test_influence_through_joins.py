@@ -23,7 +23,9 @@ from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scra
 
 DATA = PeerData.load("gaussian-classes", peers=4)
 OTHER = PeerData.load("gaussian-classes", peers=40, seed=1)
-CONFIG = SimulationConfig(rounds=2, dtype="float64", local=LocalSteps(momentum=0.5))
+CONFIG = SimulationConfig.plain(
+    rounds=2, dtype="float64", local=LocalSteps(momentum=0.5)
+)
 
 
 def grown(config=CONFIG):
@@ -90,7 +92,7 @@ def test_a_peer_has_and_receives_no_influence_before_it_joins(mode, form):
 
 
 def test_other_trainers_are_traced_by_leaving_out():
-    run = grown(SimulationConfig(rounds=2, trainer=GradientTracking()))
+    run = grown(SimulationConfig.plain(rounds=2, trainer=GradientTracking()))
     assert influence(run, 4).mode == "leave_out"
     for mode in ("exact", "norm_bound"):
         with pytest.raises(errors.UnsupportedRequestError, match="joined"):

@@ -57,7 +57,7 @@ def network(
         Topology.single() if len(lengths) == 1 else "ring",
         data,
         model,
-        SimulationConfig(rounds=2, local=LocalSteps(**local), dtype="float64"),
+        SimulationConfig.plain(rounds=2, local=LocalSteps(**local), dtype="float64"),
     )
 
 
@@ -174,7 +174,11 @@ def test_after_a_request_the_recipe_is_left_without_states():
     for step in range(6):
         np.testing.assert_array_equal(after.batch_rows(step), before.batch_rows(step))
     elsewhere = TrainedRun.from_states(
-        run.topology, run.data, run.model, run.state.params
+        run.topology,
+        run.data,
+        run.model,
+        run.state.params,
+        config=SimulationConfig.plain(),
     )
     assert peer_training_history(elsewhere, 0) is None
     left = unlearn(elsewhere, request, FineTune(rounds=1)).as_run()

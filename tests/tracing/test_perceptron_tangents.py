@@ -24,7 +24,7 @@ from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 
 SIZES = [3, 9, 2, 6, 5]
 EPOCH = LocalSteps(epochs=1, batch_size=2, weight_decay=0.1)
-CONFIG = SimulationConfig(rounds=4, local=EPOCH, dtype="float64", kernel="loop")
+CONFIG = SimulationConfig.plain(rounds=4, local=EPOCH, dtype="float64", kernel="loop")
 
 
 def check_against_autograd(data, layers, loss, config, monkeypatch, topology="ring"):
@@ -104,7 +104,9 @@ def test_influence_with_a_server_is_that_of_the_complete_graph():
 def test_merged_chunks_give_the_bits_of_single_ones(partition, monkeypatch):
     data = PeerData.load("digits", peers=53, partition=partition)
     local = LocalSteps(steps=2, batch_size=20, momentum=0.5)
-    run = simulate("star", data, "logistic", SimulationConfig(rounds=5, local=local))
+    run = simulate(
+        "star", data, "logistic", SimulationConfig.plain(rounds=5, local=local)
+    )
     sizes, merge = [], state_reconstruction._merge_chunks
 
     def recording(chunks, _):

@@ -20,7 +20,7 @@ def private_run(noise, data=DATA, rounds=1, form="atc"):
         module.weight.copy_(torch.linspace(-0.4, 0.5, 18).reshape(3, 6))
     trainer = dfl.DpGossip(noise_multiplier=noise, clip_norm=CLIP, rate=1, form=form)
     local = dfl.LocalSteps(learning_rate=RATE, weight_decay=0.1)
-    config = dfl.SimulationConfig(
+    config = dfl.SimulationConfig.plain(
         rounds=rounds, trainer=trainer, local=local, dtype="float64"
     )
     return dfl.simulate("path", data, module, config), module.weight.detach().double()

@@ -48,7 +48,7 @@ def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):
 
 def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     graph = nx.path_graph(["ann", "bob", "cem", "dan", "eva"])
-    run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
+    run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig.plain(rounds=8))
     for name, farthest in nx.eccentricity(graph).items():
         assert influence(run, name).reach().everybody == farthest
     assert "of peer bob reached all" in str(influence(run, 1).reach())
@@ -60,7 +60,7 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
 
 @pytest.mark.parametrize(("form", "rounds"), [("atc", 3), ("cta", 4)])
 def test_an_estimate_arrives_in_the_round_that_the_data_do(form, rounds):
-    config = SimulationConfig(rounds=6, trainer=DSgd(form=form))
+    config = SimulationConfig.plain(rounds=6, trainer=DSgd(form=form))
     run = simulate(
         "ring", PeerData.load("gaussian-classes", peers=6), "logistic", config
     )

@@ -18,7 +18,7 @@ DATA = blobs([12, 7, 9, 20, 10])
 
 
 def trained(model="logistic", topology="path", data=DATA, folder=None, **settings):
-    config = dfl.SimulationConfig(**{"rounds": 12, **settings})
+    config = dfl.SimulationConfig.plain(**{"rounds": 12, **settings})
     return dfl.simulate(topology, data, model, config, folder=folder)
 
 

@@ -34,7 +34,7 @@ SIZES = [5, 9, 17, 3, 8, 30, 12, 7]
 
 
 def settings(trainer, *, dtype="float32", clip=None, momentum=0.0, **fields):
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=6,
         trainer=trainer,
         local=LocalSteps(
@@ -116,7 +116,7 @@ def test_other_kernels_agree(kernel):
 def test_private_training_agrees_to_the_last_bits(form):
     data = blobs(SIZES)
     model = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.05)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6,
         trainer=DpGossip(rate=0.4, form=form),
         dtype="float64",

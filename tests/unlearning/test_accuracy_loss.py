@@ -48,7 +48,9 @@ def mean(outcome, world="after"):
 @pytest.fixture(scope="module")
 def non_iid():
     """A run whose peers are far less accurate than their average model."""
-    config = SimulationConfig(rounds=20, local=LocalSteps(learning_rate=0.2, epochs=5))
+    config = SimulationConfig.plain(
+        rounds=20, local=LocalSteps(learning_rate=0.2, epochs=5)
+    )
     return simulate("ring", PeerData.load("digits", 10, "shards"), "logistic", config)
 
 
@@ -91,7 +93,7 @@ def regression(model="linear", shifts=(0,) * 5, config=None):
         return x, x.sum(1) + shift + 0.3 * torch.randn(size, generator=draws)
 
     data = PeerData.from_tensors([*map(samples, SIZES, shifts)], samples(300))
-    return simulate("ring", data, model, config or SimulationConfig(rounds=40))
+    return simulate("ring", data, model, config or SimulationConfig.plain(rounds=40))
 
 
 def with_correlation():
@@ -155,7 +157,7 @@ def test_a_harmful_recovery_round_names_a_remedy_that_works(non_iid):
 
 
 def test_the_recovery_round_of_a_regression_is_checked_too():
-    config = SimulationConfig(rounds=5, local=LocalSteps(epochs=3))
+    config = SimulationConfig.plain(rounds=5, local=LocalSteps(epochs=3))
     run = regression(shifts=(2, 2, 0, -2, -1), config=config)
     (note,) = loss_notes(unlearn(run, REQUEST, "newton-fisher"))
     assert re.search(
@@ -216,7 +218,7 @@ def test_pinned_changes_count_before_and_after(non_iid):
 
 
 def test_peers_with_local_layers_are_scored_with_them():
-    config = SimulationConfig(rounds=20, local_layers=("bias",))
+    config = SimulationConfig.plain(rounds=20, local_layers=("bias",))
     run = regression(nn.Linear(3, 1), (2, 2, 0, -2, -1), config)
     outcome = unlearn(run, REQUEST, FineTune(rounds=1))
     assert f"{mean(outcome):.4f}, before {mean(outcome, 'before'):.4f}" in str(outcome)

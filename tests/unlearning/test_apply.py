@@ -32,7 +32,9 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=0)
+CONFIG = SimulationConfig.plain(
+    rounds=6, local=LocalSteps(batch_size=5), evaluate_every=0
+)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 
 

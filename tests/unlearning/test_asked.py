@@ -27,7 +27,7 @@ BOB = ForgetRequest.whole_peer(1)
 def trained(labels):
     data = PeerData.load("gaussian-classes", peers=len(labels), seed=0)
     ring = Topology.from_graph(nx.cycle_graph(len(labels)), name="few", labels=labels)
-    return simulate(ring, data, "logistic", SimulationConfig(rounds=5))
+    return simulate(ring, data, "logistic", SimulationConfig.plain(rounds=5))
 
 
 @pytest.fixture(scope="module")
@@ -156,6 +156,12 @@ def test_names_of_users_cannot_write_to_the_terminal_or_the_page(run):
 def test_a_state_without_training_prints_too(run):
     from dfl_unlearn.simulation.trained_run import TrainedRun
 
-    given = TrainedRun.from_states(run.topology, run.data, run.model, run.state.params)
+    given = TrainedRun.from_states(
+        run.topology,
+        run.data,
+        run.model,
+        run.state.params,
+        config=SimulationConfig.plain(),
+    )
     assert "0 rounds, seed 0" in str(given)
     assert "started from" not in str(given)

@@ -36,7 +36,7 @@ def trained(dtype="float64"):
     model = FlatModel.from_module(
         nn.Sequential(*layers), "cross-entropy", l2=0.05, start="fresh"
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=10,
         local=LocalSteps(batch_size=4),
         peer_weighting="size",

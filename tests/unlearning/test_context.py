@@ -90,7 +90,7 @@ def context(run, request=REQUEST):
 
 
 def train(model="logistic", topology="ring", **settings):
-    config = SimulationConfig(**{"rounds": 3} | settings)
+    config = SimulationConfig.plain(**{"rounds": 3} | settings)
     return simulate(topology, dataset(samples(4)), model, config)
 
 
@@ -565,7 +565,7 @@ def test_a_trainer_is_told_which_members_it_lacks():
         form, slots, mixed, start, before = "atc", (), ("params",), print, print
 
     with pytest.raises(InvalidTypeError, match=r"trainer: .*add check, after$"):
-        SimulationConfig(trainer=Partial())
+        SimulationConfig.plain(trainer=Partial())
 
 
 def test_the_local_module_takes_batches_of_several_inputs():

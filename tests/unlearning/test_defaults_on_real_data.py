@@ -70,7 +70,7 @@ SETTINGS = {  # data, model, request and training
         partial(small_mnist, 10, 2),
         "logistic",
         PEER,
-        {"config": SimulationConfig(rounds=20, local=EPOCHS)},
+        {"config": SimulationConfig.plain(rounds=20, local=EPOCHS)},
     ),
 }
 LOSSES = {

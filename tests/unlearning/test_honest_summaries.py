@@ -80,7 +80,7 @@ def test_releases_that_compose_to_a_vacuous_epsilon_say_so(run):
 @pytest.mark.parametrize(("samples", "vacuous"), [(1, False), (50, True)])
 def test_an_epsilon_that_bounds_nothing_is_called_vacuous(samples, vacuous, tmp_path):
     data = dfl.PeerData.load("gaussian-classes", peers=4)
-    config = dfl.SimulationConfig(rounds=10, trainer=dfl.DpGossip(epsilon=12))
+    config = dfl.SimulationConfig.plain(rounds=10, trainer=dfl.DpGossip(epsilon=12))
     run = dfl.simulate("path", data, "logistic", config)
     request = dfl.ForgetRequest.samples(2, range(samples))
     compared = dfl.compare(run, request, ["dp-gossip"], metrics=["test-accuracy"])
@@ -127,7 +127,7 @@ class OneOwnerRemembers:
 
 def test_the_summary_shows_the_owner_that_remembers_most():
     data = dfl.PeerData.load("gaussian-classes", peers=5)
-    run = dfl.simulate("ring", data, "logistic", dfl.SimulationConfig(rounds=100))
+    run = dfl.simulate("ring", data, "logistic", dfl.SimulationConfig.plain(rounds=100))
     outcome = dfl.unlearn(run, dfl.ForgetRequest.class_(1), OneOwnerRemembers())
     inputs = data.store.inputs[data.store.labels == 1]
     remembered = (outcome.module(2)(inputs).argmax(1) == 1).double().mean()
@@ -215,7 +215,7 @@ def test_broken_answers_are_counted_and_no_training_text_is_held_out():
     local = dfl.LocalSteps(optimizer="adam", learning_rate=0.01)
     data = peers_of(model, [range(3), range(3, 8)])
     run = dfl.simulate(
-        "complete", data, model, dfl.SimulationConfig(rounds=30, local=local)
+        "complete", data, model, dfl.SimulationConfig.plain(rounds=30, local=local)
     )
     request = dfl.ForgetRequest.records(["q1"])
     for rate, worse in ((1e-6, 0), (0.5, 7)):
@@ -262,17 +262,15 @@ def test_every_remedy_of_the_notes_runs(run, kind):
 def test_private_settings_are_accepted_and_train_further_at_equal_epsilon(run):
     trainer = dfl.DpGossip(epsilon=4)
     configs = (
-        dfl.SimulationConfig(trainer=trainer),
+        dfl.SimulationConfig.plain(trainer=trainer),
         dfl.converging(run.data, "mlp", trainer=trainer),
     )
     plain, tuned = (dfl.simulate("ring", run.data, "mlp", each) for each in configs)
     assert plain.privacy.epsilon == tuned.privacy.epsilon
     assert tuned.history.accuracy[-1].mean() > plain.history.accuracy[-1].mean() + 0.05
     assert "still rising" in str(plain)
-    training = {"converge": True, "trainer": {"use": "dp-gossip", "epsilon": 4}}
+    training = {"trainer": {"use": "dp-gossip", "epsilon": 4}}
     assert read_experiment({"training": training}).training.local == configs[1].local
-    accepted = read_experiment({"training": training | {"local": {"steps": 1}}})
-    assert accepted.training.rounds == 1000  # such a file keeps its meaning
 
 
 def test_a_table_reports_its_problems_together_and_counts_its_peers(tmp_path):

@@ -27,7 +27,7 @@ REQUEST = ForgetRequest.samples(1, [0, 2])
 
 def trained(topology="ring", partition_seed=0, folder=None, **settings):
     data = PeerData.load("gaussian-classes", peers=4, seed=partition_seed)
-    config = SimulationConfig(**{"rounds": 2, "trainer": PRIVATE} | settings)
+    config = SimulationConfig.plain(**{"rounds": 2, "trainer": PRIVATE} | settings)
     return simulate(topology, data, "logistic", config, folder=folder)
 
 
@@ -65,7 +65,7 @@ def test_different_continuations_of_one_training_are_not_merged(caplog):
 def test_one_attempt_on_different_trainings_is_not_merged():
     one, same, other = (
         unlearn(
-            trained(partition_seed=seed, trainer=SimulationConfig().trainer),
+            trained(partition_seed=seed, trainer=SimulationConfig.plain().trainer),
             REQUEST,
             "newton-fisher",
         )

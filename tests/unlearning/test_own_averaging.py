@@ -13,7 +13,9 @@ from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 
 DATA = blobs([20, 7, 12, 9, 15])
-CONFIG = SimulationConfig(rounds=5, local=LocalSteps(batch_size=None), block_peers=2)
+CONFIG = SimulationConfig.plain(
+    rounds=5, local=LocalSteps(batch_size=None), block_peers=2
+)
 REQUEST = ForgetRequest.samples(2, [0, 3])
 
 

@@ -84,7 +84,7 @@ def spent(result):
 def suitable_settings(name):
     """Yield private runs and requests, of which a protocol may take any."""
     method = None if name in unlearners else methods.get(name)
-    config = SimulationConfig(rounds=1, trainer=DpGossip(rate=0.5))
+    config = SimulationConfig.plain(rounds=1, trainer=DpGossip(rate=0.5))
     if method and takes_texts(method):
         pytest.importorskip("peft")
         from dfl_unlearn.language import LoraModel, peers_of, tiny
@@ -180,7 +180,7 @@ def test_an_event_that_ends_privacy_is_refused_before_training(tmp_path):
     config = {
         "topology": {"use": "path", "n": 3},
         "data": {"use": "gaussian-classes"},
-        "training": {"rounds": 2, "trainer": {"use": "dp-gossip"}},
+        "training": {"converge": False, "rounds": 2, "trainer": {"use": "dp-gossip"}},
         "report": {"html": False, "figures": []},
     }
     with pytest.raises(RefusedError, match=r"events\.0: .*give_up_privacy"):

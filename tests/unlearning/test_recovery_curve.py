@@ -31,7 +31,7 @@ from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 PEER = ForgetRequest.whole_peer(1)
-CONFIG = SimulationConfig(rounds=8, local=LocalSteps(steps=3, learning_rate=0.5))
+CONFIG = SimulationConfig.plain(rounds=8, local=LocalSteps(steps=3, learning_rate=0.5))
 
 
 @pytest.fixture(scope="module")

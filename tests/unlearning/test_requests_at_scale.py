@@ -20,7 +20,7 @@ PEERS, LEAVING = 150, dfl.ForgetRequest.whole_peer(7, departure="leave")
 
 def trained(peers, model="logistic", **options):
     data = dfl.PeerData.load("digits", peers, "dirichlet", alpha=5.0)
-    config = dfl.SimulationConfig(rounds=30, evaluate_every=0, **options)
+    config = dfl.SimulationConfig.plain(rounds=30, evaluate_every=0, **options)
     return dfl.simulate("random-regular", data, model, config)
 
 

@@ -37,7 +37,7 @@ COMPOSED = (1.0, 1.4651699604, 1.8349654335, 2.1546766577)
 
 
 def trained(epsilon_max=None, folder=None):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6,
         local=LocalSteps(batch_size=5),
         evaluate_every=0,

@@ -71,7 +71,7 @@ def graph_setting(backbone, **options):
             graph = replace(graph, x=csr_array(features), y=labels, edges=edges)
         owner = np.repeat([1, 0, 2], [16, 7, 11])
         parts = GraphParts(graph=graph, owner=owner, peers=3)
-        config = SimulationConfig(rounds=2, evaluate_every=0, **options)
+        config = SimulationConfig.plain(rounds=2, evaluate_every=0, **options)
         return simulate("path", *peers_of(parts, backbone), config)
 
     protocols = {
@@ -96,7 +96,7 @@ def text_setting(peers, *names, **options):
         data, model = getattr(small_language, peers)()
         if other:
             model = model.on([*model.texts[-2:], *model.texts[2:]])
-        config = SimulationConfig(rounds=2, evaluate_every=0, **options)
+        config = SimulationConfig.plain(rounds=2, evaluate_every=0, **options)
         return simulate("path", data, model, config)
 
     def shortened(name):

@@ -202,7 +202,7 @@ def experiment_table(
         ("model", "logistic"),
     ):
         table.setdefault(key, {"use": default})
-    table.setdefault("training", {"converge": True})
+    table.setdefault("training", {})
     if rounds is not None:
         changes.append(f"training.rounds={rounds}")
     for text in changes:

@@ -47,7 +47,7 @@ def training_axes(
         configs = named_values("config", config)
         values = [(name, _config_table(tables, one)) for name, one in configs]
         return values[0][1], {"training": values} if values[1:] else {}
-    # Both give the same cases for rounds alone, and stored sweeps have the first.
+    # A table that states only rounds is the same in a file, so it needs no keywords.
     first: dict[str, Any] = {"converge": True}
     axes = {}
     for keyword, given in settings.items():

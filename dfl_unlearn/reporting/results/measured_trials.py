@@ -21,7 +21,6 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
 )
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.convergence_warnings import is_score_clearly_better
-from dfl_unlearn.simulation.training.defaults import has_default_steps
 from dfl_unlearn.simulation.training.learning_check import not_learned_note
 from dfl_unlearn.unlearning.apply import describe_weak_delta
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -169,16 +168,10 @@ def _unconverged_note(run: TrainedRun, sign: str) -> Note:
     remedy = f"train for more than {run.config.rounds:,} rounds"
     if run.history is None and not run.state.round:  # the models were imported
         remedy = (
-            "retraining follows the config of from_states, so pass your own training "
-            "there, or config=converging(data, model)"
+            "retraining follows the config of from_states, so state more rounds there"
         )
     elif run.config.faults.liars(run.data):
         remedy += ", which need not help while a Byzantine peer attacks"
-    elif not has_default_steps(run.config, run.data, run.model):
-        remedy = (
-            "train for more rounds, with the default training: leave out config and "
-            "local or, in an experiment, set training.converge = true"
-        )
     return Note.advising(
         UNCONVERGED,
         f"Training had not converged: {sign}.",

@@ -69,6 +69,7 @@ class Case:
         status: ``done``: complete. ``failed``: ended with an error and not completed
             since. ``partial``: started. ``missing``: not started.
         digest: Digest of the finished run, or "".
+        start: Digest of the initial weights, if the user's module gave them, or "".
         seconds: Time until completion or failure; None if unknown.
         refused: The requests that protocols rejected.
         error: Why it failed, or "".
@@ -88,6 +89,7 @@ class Case:
     sweep: str = ""
     setting: str = ""
     digest: str = ""
+    start: str = ""
     seconds: float | None = None
     refused: tuple[Refused, ...] = ()
     error: str = ""
@@ -301,7 +303,7 @@ def _object_options(
 def _read_case(place: Path) -> dict[str, Any]:
     """Read the ``case.json`` of a complete case."""
     told = _in_present_format(place, from_json(place.read_text("utf-8")))
-    _check_type(str, digest=told["digest"])
+    _check_type(str, digest=told["digest"], start=told.get("start", ""))
     seconds = _check_seconds(told["seconds"])
     refused = []
     for entry in told["refused"]:
@@ -312,6 +314,7 @@ def _read_case(place: Path) -> dict[str, Any]:
         "notes_by_label": "notes_by_label" in told,
         "noted": tuple(notes_from_json(told)),
         "digest": told["digest"],
+        "start": told.get("start", ""),
         "seconds": seconds,
         "refused": tuple(refused),
     }

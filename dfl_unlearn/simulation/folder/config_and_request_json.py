@@ -42,7 +42,7 @@ def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
 def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
     """Deserialize the result of ``config_to_dict``."""
     record = dict(values["record"])
-    return SimulationConfig(
+    return SimulationConfig.plain(
         **{
             **values,
             "trainer": _trainer_from_dict(dict(values["trainer"])),

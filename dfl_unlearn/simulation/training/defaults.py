@@ -32,10 +32,11 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.engine.trainers.push_sum import PushSum
-from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.models.module_factory import ModuleFactory, built_with_seed
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.training.scale_check import check_scale
 from dfl_unlearn.simulation.training.setting_keywords import (
@@ -67,7 +68,7 @@ _UNSCALED_SGD_RATE = 0.01
 
 def converging(
     data: PeerData,
-    model: FlatModel | nn.Module | str,
+    model: FlatModel | nn.Module | str | ModuleFactory,
     *,
     rounds: int | None = None,
     seed: int = 0,
@@ -93,8 +94,9 @@ def converging(
     standardized table, the rate also depends on the test samples that gave the table
     its scale.
 
-    ``simulate``, ``benchmark`` and ``tune`` resolve their keywords here. A keyword
-    replaces one setting and keeps the others, with three exceptions:
+    The keywords of ``simulate``, ``benchmark`` and ``tune``, a ``SimulationConfig`` and
+    an experiment file are all completed here. A keyword replaces one setting and keeps
+    the others, with three exceptions:
 
     * ``rounds`` also places the stages of the decay and the evaluations, and sets the
       number of local steps.
@@ -134,9 +136,21 @@ def converging(
         (0.5, 8)
     """
     validate.of_type(PeerData, data=data)
+    built = built_with_seed(model, seed)
+    data = float_labels_to_classes(built, data)
+    settings |= {"rounds": rounds, "seed": seed, "trainer": trainer}
+    return _completed(data, as_model(built, data), settings, {})
+
+
+def _completed(
+    data: PeerData,
+    model: FlatModel,
+    settings: Mapping[str, Any],
+    steps: Mapping[str, Any],
+) -> SimulationConfig:
+    """Return the result of ``converging``; ``steps`` are fields of ``LocalSteps``."""
     changes = given_settings(settings)
-    data = float_labels_to_classes(model, data)
-    model = as_model(model, data)
+    rounds, trainer = changes.pop("rounds", None), changes.get("trainer")
     if isinstance(trainer, str):
         trainer = trainers.build(trainer)
     elif isinstance(trainer, type):
@@ -148,12 +162,13 @@ def converging(
             (layers,) if isinstance(layers, str) else tuple(layers)
         )
     if hasattr(trainer, "calibrate_noise") or getattr(trainer, "private", None):
-        default = _private_defaults(data, trainer, rounds, seed)
+        default = _private_defaults(data, trainer, rounds)
     else:
-        default = _model_defaults(data, model, rounds, seed)
+        default = _model_defaults(data, model, rounds)
     changes["trainer"] = default.trainer if trainer is None else trainer
     changes["faults"] = _faults_for(changes["trainer"], changes.get("faults"))
     own = {name: changes.pop(name) for name in LOCAL_KEYWORDS if name in changes}
+    own |= steps
     if "local" in changes:
         local = changes.pop("local")
         validate.of_type(LocalSteps, local=local)
@@ -167,13 +182,22 @@ def converging(
 
 
 def default_training(
-    topology: Topology, data: PeerData, model: FlatModel, **settings: Any
+    topology: Topology,
+    data: PeerData,
+    model: FlatModel,
+    settings: Mapping[str, Any],
+    steps: Mapping[str, Any] | None = None,
 ) -> SimulationConfig:
-    """Return the settings of ``converging``, with a trainer that suits the network."""
-    config = converging(data, model, **settings)
-    if all(
-        settings.get(name) is None for name in ("learning_rate", "optimizer", "local")
-    ):
+    """Return the settings of ``converging``, with a trainer that suits the network.
+
+    ``settings`` are its keywords, and ``steps`` single fields of the local steps.
+
+    Raises:
+        DataError: If the data's numbers are too large for the default learning rate.
+    """
+    settings, steps = given_settings(settings), steps or {}
+    config = _completed(data, model, settings, steps)
+    if {*settings, *steps}.isdisjoint(("learning_rate", "optimizer", "local")):
         check_scale(data, model, config)
     network = bind_topology_schedule(config, topology).schedule or topology
     is_chosen = settings.get("trainer") is not None or config.trainer != DSgd()
@@ -185,42 +209,20 @@ def default_training(
     return config
 
 
-def has_default_steps(
-    config: SimulationConfig, data: PeerData, model: FlatModel
-) -> bool:
-    """Return whether ``converging`` gives these local steps, maybe by keywords."""
-    keywords = {name: getattr(config.local, name) for name in LOCAL_KEYWORDS}
-    if config.local == LocalSteps():  # a config that has left them unset
-        keywords = {}
-    for rounds in _possibly_planned_rounds(config):
-        with suppress(DflUnlearnError):
-            default = converging(
-                data, model, rounds=rounds, trainer=config.trainer, **keywords
-            )
-            if default.local == config.local:
-                return True
-    return False
-
-
-def _possibly_planned_rounds(config: SimulationConfig) -> list[int]:
-    """Return the rounds for which default steps may have been chosen.
-
-    A run that has trained further keeps the decay of its first, shorter plan.
-    """
-    if not config.local.lr_steps:
-        return [config.rounds]
-    # The last stage starts in round ceil(share * planned), so at most two plans fit.
-    start, _ = config.local.lr_steps[-1]
-    share, _ = FALL[-1]
-    longest = round(start / share)
-    return [config.rounds, *range(max(1, longest - 2), min(longest + 1, config.rounds))]
+def with_defaults(
+    config: SimulationConfig, topology: Topology, data: PeerData, model: FlatModel
+) -> SimulationConfig:
+    """Return a configuration in which the default training fills what is unstated."""
+    if not config.unstated_fields:
+        return config
+    return default_training(topology, data, model, config.stated)
 
 
 def _private_defaults(
-    data: PeerData, trainer: Any, rounds: int | None, seed: int
+    data: PeerData, trainer: Any, rounds: int | None
 ) -> SimulationConfig:
     """Return the settings of DP-SGD: one plain step per round, at a constant rate."""
-    plain = SimulationConfig(trainer=trainer, seed=seed)
+    plain = SimulationConfig.plain(trainer=trainer)
     assert plain.private is not None
     # Clipping bounds a step by the rate times clip_norm, whatever the inputs.
     rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
@@ -231,7 +233,7 @@ def _private_defaults(
 
 
 def _model_defaults(
-    data: PeerData, model: FlatModel, rounds: int | None, seed: int
+    data: PeerData, model: FlatModel, rounds: int | None
 ) -> SimulationConfig:
     """Return the settings for a model and the default trainer."""
     if isinstance(model, RidgeHead):  # local steps are used only after a request
@@ -239,7 +241,7 @@ def _model_defaults(
             steps=STEPS, learning_rate=_default_optimizer(data, model, 1)[1]
         )
         asked = 1 if rounds is None else rounds
-        config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
+        config = SimulationConfig.plain(rounds=asked, local=local, dtype="float64")
         return closed_form_if_ridge_head(config, model)
     linear = model.convex and model.jacobian_bound is None
     usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
@@ -264,10 +266,9 @@ def _model_defaults(
     )
     scaled = data.preprocessing is not None and data.preprocessing.statistics
     pooled = linear and data.num_classes and scaled and data.peer_names is not None
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=rounds,
         peer_weighting="size" if pooled else "uniform",
-        seed=seed,
         local=local,
         dtype="float64" if _is_head(model) else "float32",
         evaluate_every=max(1, rounds // 20),
@@ -294,7 +295,11 @@ def _plain_sgd_rate(local: LocalSteps) -> float:
 
 
 def _changed_steps(local: LocalSteps, changes: Mapping[str, Any]) -> LocalSteps:
-    """Apply the keywords of the local steps; another optimizer gets its own rate."""
+    """Change fields of the default steps; another optimizer gets its own rate."""
+    if changes.get("epochs") is not None:
+        local = replace(local, steps=1)
+    if "lr_schedule" in changes:  # it takes the place of the default decay
+        local = replace(local, lr_steps=())
     optimizer = normalize_optimizer_name(changes.get("optimizer", local.optimizer))
     if optimizer == local.optimizer:
         return replace(local, **changes)

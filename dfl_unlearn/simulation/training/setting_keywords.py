@@ -7,6 +7,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
+from dfl_unlearn.engine.unstated import is_unstated
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 
 LOCAL_KEYWORDS = ("learning_rate", "batch_size", "optimizer")
@@ -25,7 +26,7 @@ def given_settings(
 
     Raises:
         InvalidTypeError: If a keyword is no setting.
-        InvalidArgumentError: If there is a ``config`` too, which has all settings.
+        InvalidArgumentError: If there is a ``config`` too.
     """
     for name, value in settings.items():
         if name not in KEYWORDS:
@@ -37,7 +38,7 @@ def given_settings(
     given = {
         name: value
         for name, value in settings.items()
-        if value is not None or name == "batch_size"
+        if (value is not None or name == "batch_size") and not is_unstated(value)
     }
     if config is not None and given:
         name, value = next(iter(given.items()))
@@ -47,7 +48,7 @@ def given_settings(
         raise InvalidArgumentError(
             f"{name}: must not be passed together with a config, got "
             f"{validate.safe_repr(value)}; set it in SimulationConfig({place}), or "
-            "leave config out to change the default training"
+            "leave config out and give all settings as keywords"
         )
     return given
 

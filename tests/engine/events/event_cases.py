@@ -51,5 +51,5 @@ def trained(trainer, *faults, topology="ring", n=6, peers=None, local=None, **co
         "common_init": False,
         "evaluate_every": 0,
     }
-    config = SimulationConfig(trainer=trainer, **settings | config)
+    config = SimulationConfig.plain(trainer=trainer, **settings | config)
     return simulate(topology, data_of(peers or rows(n)), MODEL, config)

@@ -50,7 +50,9 @@ def test_a_run_goes_on_from_a_checkpoint_to_the_same_bits(
     trainer, data, tmp_path, caplog
 ):
     local = LocalSteps(batch_size=8, optimizer="adam")
-    config = SimulationConfig(rounds=10, trainer=trainer, local=local, faults=FAULTS)
+    config = SimulationConfig.plain(
+        rounds=10, trainer=trainer, local=local, faults=FAULTS
+    )
     with pytest.raises(RuntimeError, match="power"):
         simulate(
             "ring",
@@ -98,7 +100,7 @@ def test_no_model_from_before_a_request_arrives_after_it(trainer):
 @pytest.mark.parametrize("by_age", [False, True])
 def test_dropout_is_drawn_by_key(data, by_age):
     model = torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.Linear(10, 3))
-    config = SimulationConfig(rounds=3, trainer=AsyncGossip(rate_by_age=by_age))
+    config = SimulationConfig.plain(rounds=3, trainer=AsyncGossip(rate_by_age=by_age))
     one, two, plain = (
         simulate("ring", data, m, config).state.params for m in (model, model, model[1])
     )
@@ -118,7 +120,7 @@ def test_dropout_is_drawn_by_key(data, by_age):
 def test_what_would_not_be_followed_is_refused_before_a_folder_is_made(
     data, tmp_path, topology, settings, words
 ):
-    config = SimulationConfig(**{"trainer": AsyncGossip()} | settings)
+    config = SimulationConfig.plain(**{"trainer": AsyncGossip()} | settings)
     with pytest.raises(InvalidArgumentError, match=words):
         simulate(topology, data, "logistic", config, folder=tmp_path / "run")
     assert not (tmp_path / "run").exists()
@@ -126,7 +128,7 @@ def test_what_would_not_be_followed_is_refused_before_a_folder_is_made(
 
 def test_pushes_may_be_lost_on_a_directed_network(data):
     faults = replace(FAULTS, weight_policy="self")
-    config = SimulationConfig(rounds=10, trainer=AsyncGossip(), faults=faults)
+    config = SimulationConfig.plain(rounds=10, trainer=AsyncGossip(), faults=faults)
     run = simulate(nx.cycle_graph(6, nx.DiGraph), data, "logistic", config)
     assert {(m.target - m.source) % 6 for m in run.messages()} == {1}
     assert run.info["faults"]["totals"]["lost"] > 0

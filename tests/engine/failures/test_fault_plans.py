@@ -76,7 +76,7 @@ def check(draw):
     n = topology.n
     form = draw(st.sampled_from(["atc", "cta"]))
     momentum = draw(st.sampled_from([0.0, 0.7]))
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=ROUNDS,
         seed=draw(st.integers(0, 2**32)),
         trainer=DSgd(form=form),

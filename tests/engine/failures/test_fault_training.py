@@ -40,13 +40,13 @@ from dfl_unlearn.topology.graph import Topology
 N = 8
 DATA = blobs([6, 9, 5, 12, 7, 8, 10, 6])
 RING = load_topology("ring", n=N)
-FULL = SimulationConfig(
+FULL = SimulationConfig.plain(
     rounds=12,
     local=LocalSteps(batch_size=None, learning_rate=0.3),
     dtype="float64",
     common_init=False,
 )
-BATCHES = SimulationConfig(
+BATCHES = SimulationConfig.plain(
     rounds=12,
     local=LocalSteps(steps=2, batch_size=4, learning_rate=0.2, momentum=0.7),
     block_peers=4,

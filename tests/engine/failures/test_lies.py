@@ -62,7 +62,7 @@ def test_flipping_labels_is_honest_training_on_flipped_ones(name, data, model, t
     true, labels = data.store.labels.clone(), data.store.labels.clone()
     labels[12:24] = top - labels[12:24]
     flipped = replace(data, store=replace(data.store, labels=labels))
-    config = SimulationConfig(rounds=4, trainer=trainers.build(name))
+    config = SimulationConfig.plain(rounds=4, trainer=trainers.build(name))
     plan = FaultPlan(models=(LabelFlip(peers=(1,)),))
     run = simulate("ring", data, model, replace(config, faults=plan))
     expected = simulate("ring", flipped, model, config)

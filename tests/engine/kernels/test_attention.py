@@ -27,8 +27,10 @@ pytestmark = needs_a_compiler
 
 DATA = PeerData.load("digits", peers=8, seed=0, partition="dirichlet")
 STEPS = LocalSteps(steps=2, batch_size=12, learning_rate=0.1, momentum=0.5)
-CONFIG = SimulationConfig(rounds=2, local=STEPS, dtype="float64", evaluate_every=0)
-LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=8, batch_size=4))
+CONFIG = SimulationConfig.plain(
+    rounds=2, local=STEPS, dtype="float64", evaluate_every=0
+)
+LARGE = SimulationConfig.plain(rounds=2, local=LocalSteps(steps=8, batch_size=4))
 attend = functional.scaled_dot_product_attention
 
 

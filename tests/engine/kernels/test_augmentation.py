@@ -51,7 +51,9 @@ def images(sizes=(5, 7, 6, 9), shape=(2, 6, 5)):
 
 
 def config(local=BOTH, **fields):
-    return SimulationConfig(**{"rounds": 3, "dtype": "float64", **fields}, local=local)
+    return SimulationConfig.plain(
+        **{"rounds": 3, "dtype": "float64", **fields}, local=local
+    )
 
 
 def trained(settings, model="logistic", data=None, **more):
@@ -217,7 +219,7 @@ def test_resnet18_trains_on_cifar10_resumes_and_forgets_a_peer(tmp_path):
         pytest.skip(str(error))
     model = zoo.build("resnet18", input_shape=(3, 32, 32), num_classes=10)
     local = LocalSteps(batch_size=4, learning_rate=0.002, crop_padding=4, flip=True)
-    settings = SimulationConfig(rounds=2, local=local, evaluate_every=0)
+    settings = SimulationConfig.plain(rounds=2, local=local, evaluate_every=0)
     run = simulate("ring", data, model, settings)
     first, last = (
         model.loss(params.mean(0), data.store)

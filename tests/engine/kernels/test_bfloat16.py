@@ -45,7 +45,7 @@ X, Y = DATA.store.inputs, DATA.store.labels
 FEW = PeerData.from_tensors(
     [(X[:8], Y[:8]), (X[8:16], Y[8:16])], test=(X[16:18], Y[16:18]), num_classes=10
 )
-FULL = SimulationConfig(rounds=2, local=LocalSteps(steps=2, batch_size=8))
+FULL = SimulationConfig.plain(rounds=2, local=LocalSteps(steps=2, batch_size=8))
 REDUCED = replace(FULL, precision="bfloat16")
 REQUEST = ForgetRequest.samples(0, [0, 1])
 CPU = torch.device("cpu")
@@ -170,7 +170,10 @@ def test_shared_trainings_distinguish_precision_and_emulation(monkeypatch, run):
 def test_only_bfloat16_is_stored():
     assert "precision" not in config_to_dict(FULL)
     assert "precision" not in to_config(read_experiment({}))["training"]
-    given = {"model": {"use": "mlp"}, "training": {"precision": "bfloat16"}}
+    given = {
+        "model": {"use": "mlp"},
+        "training": {"converge": False, "precision": "bfloat16"},
+    }
     stored = to_config(read_experiment(given))
     assert read_experiment(stored).training.precision == "bfloat16"
 

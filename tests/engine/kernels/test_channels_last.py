@@ -15,7 +15,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.training import kernel_timing
 
 DATA = PeerData.load("digits", peers=4, seed=0)
-LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=16, batch_size=4))
+LARGE = SimulationConfig.plain(rounds=2, local=LocalSteps(steps=16, batch_size=4))
 
 
 class Net(nn.Module):

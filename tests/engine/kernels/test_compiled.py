@@ -20,7 +20,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=3, kernel="compiled", local=LocalSteps(epochs=1.0, batch_size=4)
 )
 
@@ -121,7 +121,7 @@ def test_skipping_the_zeros_behind_relu_changes_neither_steps_nor_norms(rows, mo
     own = [(torch.randn(150, 141, generator=draw), torch.arange(150) % 3)] * 4
     data = PeerData.from_tensors(own[1:], own[0])
     local = LocalSteps(steps=2, batch_size=rows, momentum=momentum, weight_decay=0.1)
-    config = SimulationConfig(rounds=2, local=local, dtype="float64")
+    config = SimulationConfig.plain(rounds=2, local=local, dtype="float64")
     model = models.build("mlp", input_shape=(141,), num_classes=3, hidden=(70, 9))
     ours, theirs = (
         simulate("ring", data, model, replace(config, kernel=kernel))
@@ -144,7 +144,7 @@ def test_skipping_zero_inputs_gives_the_steps_of_pytorch(rows, dtype, error):
     own = [(inputs, torch.arange(150) % 3)] * 4
     data = PeerData.from_tensors(own[1:], own[0])
     local = LocalSteps(steps=2, batch_size=rows, learning_rate=0.5)
-    config = SimulationConfig(rounds=2, local=local, dtype=dtype)
+    config = SimulationConfig.plain(rounds=2, local=local, dtype=dtype)
     model = models.build("mlp", input_shape=(301,), num_classes=3, hidden=(19,))
     ours, theirs = (
         simulate("ring", data, model, replace(config, kernel=kernel)).state.params

@@ -75,7 +75,9 @@ def trained(side, filters, hidden, rows, dtype, momentum=0.0):
         x[::2, :150], x[::3, 128:] = 0, 0
     local = LocalSteps(steps=3, batch_size=rows, momentum=momentum)
     local = replace(local, weight_decay=0.01) if momentum else local
-    config = SimulationConfig(rounds=1, kernel="compiled", dtype=dtype, local=local)
+    config = SimulationConfig.plain(
+        rounds=1, kernel="compiled", dtype=dtype, local=local
+    )
     data = PeerData.from_tensors(own[1:], own[0])
     run = simulate(load_topology("complete", n=2), data, model, config)
     return sha256(run.state.params.numpy().tobytes()).hexdigest()[:6]

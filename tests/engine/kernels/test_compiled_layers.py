@@ -91,7 +91,7 @@ def peers(dtype=torch.float32):
 
 
 def agree(model, data=None, *, dtype="float64", **fields):
-    config = SimulationConfig(rounds=2, dtype=dtype, **fields)
+    config = SimulationConfig.plain(rounds=2, dtype=dtype, **fields)
     ours, theirs = (
         simulate("ring", data or peers(), model, replace(config, kernel=kernel))
         for kernel in ("compiled", "loop")

@@ -58,7 +58,7 @@ def test_a_variant_that_rounds_differently_is_not_used(dtype, monkeypatch):
 
 def test_a_run_is_the_same_if_torch_mixes_it_block_by_block(dtype, monkeypatch):
     data = PeerData.load("digits", peers=40)
-    config = SimulationConfig(rounds=3, dtype=str(dtype)[6:], block_peers=8)
+    config = SimulationConfig.plain(rounds=3, dtype=str(dtype)[6:], block_peers=8)
     usual = simulate("erdos-renyi", data, "mlp", config)
     monkeypatch.setattr(compiled_mixing, "_matching_product", lambda _: None)
     monkeypatch.setattr(shard, "_MIXED_AT_ONCE", 0)

@@ -17,7 +17,7 @@ from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.simulation.simulator import retrain
 
 DATA = blobs([12, 7, 9, 10])
-PRIVATE = SimulationConfig(rounds=12, trainer=DpGossip(rate=0.1))
+PRIVATE = SimulationConfig.plain(rounds=12, trainer=DpGossip(rate=0.1))
 
 
 class Seen(list):
@@ -54,7 +54,7 @@ def test_a_gpu_has_no_loss_for_an_empty_batch(monkeypatch):
 
 @pytest.mark.parametrize("batch_size", [None, 3])
 def test_a_peer_whose_rows_are_forgotten_has_no_loss(batch_size):
-    config = SimulationConfig(rounds=4, local=LocalSteps(batch_size=batch_size))
+    config = SimulationConfig.plain(rounds=4, local=LocalSteps(batch_size=batch_size))
     run = simulate("ring", DATA, "logistic", config)
     request = ForgetRequest.whole_peer(2).resolve(DATA)
     rest = retrain(run, DATA.without(request))

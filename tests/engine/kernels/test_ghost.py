@@ -131,7 +131,7 @@ def any_size(monkeypatch):
 
 
 def private(rounds=3, **fields):
-    return SimulationConfig(rounds=rounds, trainer=DpGossip(rate=0.4), **fields)
+    return SimulationConfig.plain(rounds=rounds, trainer=DpGossip(rate=0.4), **fields)
 
 
 @pytest.mark.parametrize("name", MODULES)
@@ -173,7 +173,7 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
     model = FlatModel.from_module(Net(conv()), "cross-entropy", start="fresh")
 
     def trained(rounds, **more):
-        config = SimulationConfig(rounds=rounds, local=LocalSteps(clip_norm=0.5))
+        config = SimulationConfig.plain(rounds=rounds, local=LocalSteps(clip_norm=0.5))
         return simulate("ring", DATA, model, config, **more)
 
     with mock.patch.object(
@@ -197,4 +197,4 @@ def test_auto_takes_it_for_larger_models(channels, kernel):
 
 def test_it_is_refused_where_nothing_is_clipped():
     with pytest.raises(InvalidArgumentError, match="where no gradient is clipped"):
-        simulate("ring", DATA, Net(conv()), SimulationConfig(kernel="ghost"))
+        simulate("ring", DATA, Net(conv()), SimulationConfig.plain(kernel="ghost"))

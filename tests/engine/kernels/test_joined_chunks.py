@@ -17,7 +17,7 @@ from dfl_unlearn.rng import RngTree
 pytestmark = needs_a_compiler
 
 DATA = blobs([7, 5, 8, 6, 5, 8, 7, 6, 5]).without(ForgetRequest.whole_peer(4))
-CONFIG = SimulationConfig(rounds=4, kernel="compiled", block_peers=2)
+CONFIG = SimulationConfig.plain(rounds=4, kernel="compiled", block_peers=2)
 FAULTS = FaultPlan(models=(MarkovChurn(p_leave=0.3, p_return=0.4),))
 
 

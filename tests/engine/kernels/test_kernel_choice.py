@@ -24,7 +24,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.trained_run import continuation_config
 
-LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=32, batch_size=4))
+LARGE = SimulationConfig.plain(rounds=2, local=LocalSteps(steps=32, batch_size=4))
 DATA = PeerData.load("digits", peers=8, seed=0)
 
 chooses_compiled = pytest.mark.skipif(
@@ -94,7 +94,7 @@ def test_the_kernel_follows_model_and_round(
         return selection.with_auto_kernel_resolved(data, model, config).kernel
 
     monkeypatch.setattr(selection, "is_library_available", lambda _: True)
-    short = SimulationConfig(rounds=2, local=LocalSteps(batch_size=1))
+    short = SimulationConfig.plain(rounds=2, local=LocalSteps(batch_size=1))
     assert chosen(short) == small
     repays = large == "compiled"
     assert chosen(replace(short, rounds=10**6)) == (large if repays else small)
@@ -118,7 +118,7 @@ def long_from_ten_rounds(monkeypatch):
 def test_a_run_keeps_the_kernel_of_its_first_length(
     rounds, kernel, long_from_ten_rounds, tmp_path
 ):
-    config = SimulationConfig(rounds=rounds)
+    config = SimulationConfig.plain(rounds=rounds)
     run = simulate("ring", DATA, "logistic", config, folder=tmp_path / "run")
     longer = resume(tmp_path / "run", rounds=12)
     reference = retrain(longer, DATA.without(ForgetRequest.whole_peer(2)))
@@ -131,7 +131,9 @@ def test_a_run_that_stops_early_records_the_kernel_that_trained_it(
     long_from_ten_rounds,
 ):
     local = LocalSteps(learning_rate=1e-9)  # the first score stays the best
-    config = SimulationConfig(rounds=20, evaluate_every=1, patience=2, local=local)
+    config = SimulationConfig.plain(
+        rounds=20, evaluate_every=1, patience=2, local=local
+    )
     run = simulate("ring", DATA, "logistic", config)
     assert run.config.rounds < 10
     assert kernel_of(run) == "compiled"
@@ -140,7 +142,7 @@ def test_a_run_that_stops_early_records_the_kernel_that_trained_it(
 @needs_a_compiler
 @chooses_compiled
 def test_a_long_run_without_a_recorded_kernel_stays_stacked(long_from_ten_rounds):
-    trained = simulate("ring", DATA, "logistic", SimulationConfig(rounds=10))
+    trained = simulate("ring", DATA, "logistic", SimulationConfig.plain(rounds=10))
     imported = replace(trained, info={})
     assert continuation_config(trained).kernel == "compiled"
     assert continuation_config(imported).kernel == "stacked"

@@ -61,7 +61,7 @@ def runs(kind, kernel, local, *, requests=(), **fields):
     for request in requests:
         data = data.without(request)
     model = models.build(use, l2=0.05, **shapes(kind), **model_fields)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=ROUNDS,
         seed=11,
         local=LocalSteps(learning_rate=0.1, **local),
@@ -179,7 +179,7 @@ def test_the_loop_trains_any_module_as_functional_calls_do():
     ]
     data = PeerData.from_tensors(pairs, test=pairs[0])
     for setting in ("several-steps", "epochs"):
-        config = SimulationConfig(
+        config = SimulationConfig.plain(
             rounds=3, local=LocalSteps(**SETTINGS[setting]), dtype="float64"
         )
         loop = simulate("ring", data, model, config)
@@ -226,7 +226,7 @@ def test_forgotten_rows_and_empty_peers_in_every_kernel(kind, kernel, weighting,
 @pytest.mark.parametrize("kernel", ["stacked", "loop", "vmap", COMPILED])
 def test_a_peer_without_rows_is_a_pure_average_of_its_neighbours(kernel):
     data = blobs(SIZES, dtype=np.float64).without(ForgetRequest.whole_peer(1))
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=1,
         local=LocalSteps(momentum=0.5, weight_decay=0.1),
         trainer=DSgd(form="cta"),
@@ -248,7 +248,7 @@ def test_a_peer_without_rows_is_a_pure_average_of_its_neighbours(kernel):
 @pytest.mark.parametrize("local", ["epochs", "everything"])
 def test_the_chunk_size_changes_nothing_but_the_last_bits(kernel, local):
     data = blobs([9, 4, 13, 6, 9, 5, 20], dtype=np.float64)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=3,
         local=LocalSteps(**SETTINGS[local]),
         dtype="float64",
@@ -276,7 +276,7 @@ def test_images_are_trained_on_as_fractions(kernel):
         for n in SIZES
     ]
     as_floats = [(x.double() / 255, y) for x, y in parts]
-    config = SimulationConfig(rounds=3, dtype="float64", kernel=kernel)
+    config = SimulationConfig.plain(rounds=3, dtype="float64", kernel=kernel)
     a, b = (
         simulate(
             "ring", PeerData.from_tensors(p, test=p[0]), "logistic", config
@@ -303,25 +303,28 @@ def test_the_kernel_follows_from_the_structure_alone():
     cnn_model = models.build("small-cnn", input_shape=(8, 8), num_classes=3)
     mlp_model = models.build("mlp", input_shape=(6,), num_classes=3)
     assert (
-        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="auto"))
+        requested_or_default_kernel(mlp_model, SimulationConfig.plain(kernel="auto"))
         == "stacked"
     )
     resnet = models.build("resnet8", input_shape=(8, 8), num_classes=3)
     assert (
-        requested_or_default_kernel(cnn_model, SimulationConfig(kernel="auto"))
+        requested_or_default_kernel(cnn_model, SimulationConfig.plain(kernel="auto"))
         == "convolutional"
     )
     assert (
-        requested_or_default_kernel(resnet, SimulationConfig(kernel="auto")) == "loop"
+        requested_or_default_kernel(resnet, SimulationConfig.plain(kernel="auto"))
+        == "loop"
     )
     assert (
-        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="vmap"))
+        requested_or_default_kernel(mlp_model, SimulationConfig.plain(kernel="vmap"))
         == "vmap"
     )
     with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'stacked'"):
-        requested_or_default_kernel(cnn_model, SimulationConfig(kernel="stacked"))
+        requested_or_default_kernel(cnn_model, SimulationConfig.plain(kernel="stacked"))
     with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'convolutional'"):
-        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="convolutional"))
+        requested_or_default_kernel(
+            mlp_model, SimulationConfig.plain(kernel="convolutional")
+        )
 
 
 def test_the_scales_of_the_peers_average_to_one():
@@ -340,7 +343,7 @@ def test_the_scales_of_the_peers_average_to_one():
 def test_a_row_whose_square_overflows_does_not_escape_clipping(
     kernel, dtype, huge, moved
 ):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         kernel=kernel, dtype=dtype, local=LocalSteps(learning_rate=1.0, clip_norm=0.01)
     )
     x, y = torch.ones((1, 32), dtype=config.torch_dtype), torch.tensor([0])

@@ -21,7 +21,7 @@ def trained(kernel, loss=None, last=nn.LogSoftmax, **options):
     )
     if loss is not None:
         model = dfl.FlatModel.from_module(model, loss)
-    config = dfl.SimulationConfig(rounds=4, kernel=kernel)
+    config = dfl.SimulationConfig.plain(rounds=4, kernel=kernel)
     return dfl.simulate(
         "path",
         dfl.PeerData.from_tensors(parts, test=parts[0]),

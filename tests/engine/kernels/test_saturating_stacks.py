@@ -14,7 +14,9 @@ def trained(layers, kernel, clip_norm=None):
     model = FlatModel(nn.Sequential(*layers), "cross-entropy")
     assert not model.convex
     local = LocalSteps(clip_norm=clip_norm)
-    config = SimulationConfig(rounds=3, local=local, kernel=kernel, dtype="float64")
+    config = SimulationConfig.plain(
+        rounds=3, local=local, kernel=kernel, dtype="float64"
+    )
     return simulate("ring", data, model, config).state.params
 
 

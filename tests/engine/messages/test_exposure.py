@@ -98,7 +98,7 @@ def test_epsilon_can_be_asked_at_another_delta():
 
 def test_certificates_say_who_holds_what_from_before():
     data = blobs([8, 6, 7, 9, 8, 7])
-    ring = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
+    ring = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=2))
     for protocol in ("newton-fisher", "retrain"):
         certificate = unlearn(
             ring, ForgetRequest.samples(peer=1, indices=[0]), protocol
@@ -125,8 +125,10 @@ def test_certificates_say_who_holds_what_from_before():
 def test_models_from_elsewhere_have_an_unknown_past():
     data = blobs([8, 6, 7, 9])
     model = models.build("logistic", input_shape=(6,), num_classes=3)
-    run = simulate("ring", data, model, SimulationConfig(rounds=2))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=2))
     states = run.state.params
-    brought = TrainedRun.from_states(run.topology, data, model, states)
+    brought = TrainedRun.from_states(
+        run.topology, data, model, states, config=SimulationConfig.plain()
+    )
     (line,) = pre_request_exposure(brought, ForgetRequest.whole_peer(1))
     assert "unknown: the models were trained elsewhere" in line

@@ -41,7 +41,7 @@ from dfl_unlearn.topology.schedules import TopologySequence
 
 DATA = blobs([int(s) for s in np.random.default_rng(1).integers(5, 70, 64)])
 TOPOLOGY = load_topology("random-regular", n=64, degree=4, seed=0)
-MOMENTUM = SimulationConfig(
+MOMENTUM = SimulationConfig.plain(
     rounds=10,
     local=LocalSteps(epochs=1.0, batch_size=16, momentum=0.8, learning_rate=0.05),
     evaluate_every=4,
@@ -131,7 +131,7 @@ def test_one_bit_of_one_parameter_changes_the_digest():
 @pytest.mark.parametrize("form", ["atc", "cta"])
 def test_private_rounds_give_the_same_bits_and_charge_alike(shared_ray, form, workers):
     trainer = DpGossip(rate=0.3, form=form)
-    config = SimulationConfig(rounds=6, trainer=trainer, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=6, trainer=trainer, evaluate_every=0)
     here = simulate(TOPOLOGY, DATA, "mlp", config)
     there = on_ray(config, workers, "mlp")
     assert there.digest == here.digest
@@ -141,7 +141,7 @@ def test_private_rounds_give_the_same_bits_and_charge_alike(shared_ray, form, wo
 @pytest.mark.ray
 @pytest.mark.parametrize("trainer", [DSgd(form="cta"), GradientTracking()])
 def test_other_trainers_give_the_same_bits_too(shared_ray, trainer):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6, trainer=trainer, local=LocalSteps(batch_size=8), evaluate_every=0
     )
     here, there = simulate(TOPOLOGY, DATA, "logistic", config), on_ray(config, 2)
@@ -234,7 +234,7 @@ def test_a_worker_without_the_asked_rows_refuses():
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 9])
 def test_every_worker_gets_blocks_and_about_equal_work(workers):
-    config = SimulationConfig(local=LocalSteps(epochs=1.0), block_peers=8)
+    config = SimulationConfig.plain(local=LocalSteps(epochs=1.0), block_peers=8)
     cut = assign_blocks_to_workers(np.full(64, 9), config, workers)
     np.testing.assert_array_equal(np.concatenate(cut), np.arange(8))
     assert len(cut) == min(workers, 8)
@@ -243,7 +243,7 @@ def test_every_worker_gets_blocks_and_about_equal_work(workers):
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 9])
 def test_blocks_of_unequal_peers_stay_in_pairs(workers):
-    config = SimulationConfig(local=LocalSteps(epochs=1.0), block_peers=8)
+    config = SimulationConfig.plain(local=LocalSteps(epochs=1.0), block_peers=8)
     skewed = np.array([1000, *[1] * 63])
     cut = assign_blocks_to_workers(skewed, config, workers)
     np.testing.assert_array_equal(np.concatenate(cut), np.arange(8))

@@ -15,7 +15,7 @@ PROTOCOLS = ["retrain", "short-retrain", REWIND, dfl.FineTune(rounds=20)]
 
 def trained(*faults):
     data = dfl.PeerData.load("digits", 8, "dirichlet")
-    config = dfl.SimulationConfig(
+    config = dfl.SimulationConfig.plain(
         rounds=20,
         block_peers=4,
         local=dfl.LocalSteps(momentum=0.9),

@@ -72,7 +72,7 @@ def test_training_sums_each_model_once_per_round_and_keeps_its_digest(
         name,
         blobs([5] * PEERS),
         "logistic",
-        SimulationConfig(rounds=3, dtype=dtype),
+        SimulationConfig.plain(rounds=3, dtype=dtype),
     )
     run = simulate(*inputs)
     assert products == [PEERS] * 3
@@ -83,7 +83,7 @@ def test_training_sums_each_model_once_per_round_and_keeps_its_digest(
 
 @pytest.mark.long
 def test_a_stored_run_keeps_weights_that_differ_by_rounding(tmp_path, monkeypatch):
-    data, config = blobs([5] * PEERS), SimulationConfig(rounds=4, dtype="float64")
+    data, config = blobs([5] * PEERS), SimulationConfig.plain(rounds=4, dtype="float64")
     with monkeypatch.context() as released:
         released.setattr(simulator, "with_equal_rows", lambda topology, _: topology)
         whole = simulate("server", data, "logistic", config)
@@ -102,7 +102,7 @@ def test_weights_that_are_not_one_mean_stay():
 
 
 def test_each_worker_forms_one_mean_with_the_bits_of_one_process(products):
-    config = SimulationConfig(rounds=1, block_peers=4)
+    config = SimulationConfig.plain(rounds=1, block_peers=4)
     run = simulate("server", blobs([5] * PEERS), "logistic", config)
     blocks = np.split(np.arange(6), [2, 5])
     links = split_mixing_matrix(run.topology.weights, np.split(np.arange(23), [8, 20]))

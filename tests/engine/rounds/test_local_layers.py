@@ -25,7 +25,7 @@ HEAD = ("3",)  # the second layer of the multilayer perceptron
 
 
 def trained(rounds=3, **options):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         dtype="float64",
         local=LocalSteps(batch_size=None),
@@ -91,6 +91,6 @@ def test_names_that_do_not_fit_are_refused(layers, words):
 def test_layer_1_is_not_layer_10(name):
     layers = [torch.nn.Linear(2, 2, bias=False) for _ in range(12)]
     model = FlatModel.from_module(torch.nn.Sequential(*layers), "cross-entropy")
-    assert unaveraged_layer_slices(model, SimulationConfig(local_layers=(name,))) == [
-        slice(4, 8)
-    ]
+    assert unaveraged_layer_slices(
+        model, SimulationConfig.plain(local_layers=(name,))
+    ) == [slice(4, 8)]

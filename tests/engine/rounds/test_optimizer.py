@@ -31,7 +31,7 @@ MUON = hasattr(torch.optim, "Muon")
 
 
 def trained(optimizer, *, data=DATA, rounds=4, kernel="auto", folder=None, **local):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         kernel=kernel,
         dtype="float64",
@@ -98,7 +98,7 @@ def test_a_run_that_is_made_longer_has_the_bits_of_a_long_one(tmp_path):
 @pytest.mark.slow
 @pytest.mark.ray
 def test_workers_change_no_bit():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=3, block_peers=1, local=LocalSteps(optimizer="adam", epochs=1)
     )
     one = simulate("ring", DATA, "logistic", config)
@@ -109,7 +109,7 @@ def test_workers_change_no_bit():
 
 
 def test_a_peer_that_crashed_counts_its_steps_anew():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=12,
         local=LocalSteps(optimizer="adam"),
         faults=FaultPlan(models=(ScheduledChurn(events=((8, 2, "crash"),)),)),

@@ -22,7 +22,7 @@ TOPOLOGY = load_topology("random-regular", n=26, degree=4, seed=1)
 
 
 def settings(trainer, **local):
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=5,
         trainer=trainer,
         local=LocalSteps(batch_size=6, **local),
@@ -110,10 +110,12 @@ def test_a_shard_follows_a_network_that_changes():
         first,
         data,
         "logistic",
-        SimulationConfig(rounds=4, schedule=both, local=config.local, dtype="float64"),
+        SimulationConfig.plain(
+            rounds=4, schedule=both, local=config.local, dtype="float64"
+        ),
     )
     mean = simulate(
-        first, data, "logistic", SimulationConfig(rounds=4, local=config.local)
+        first, data, "logistic", SimulationConfig.plain(rounds=4, local=config.local)
     )
     assert not torch.allclose(run.state.params.float(), mean.state.params)
     links = [

@@ -40,7 +40,7 @@ def test_without_the_cycle_of_momentum_training_is_pytorchs(cycle, name, caplog)
     scheduler = CYCLES[cycle](optimizer, cycle_momentum=False)
     momentum = optimizer.defaults.get("momentum", 0.0)
     local = LocalSteps(optimizer=name, momentum=momentum, batch_size=None)
-    config = SimulationConfig(rounds=12, local=local.scheduled(scheduler, 12))
+    config = SimulationConfig.plain(rounds=12, local=local.scheduled(scheduler, 12))
     assert not caplog.text
     data = PeerData.from_tensors([(x, y)] * 2, test=(x, y))
     run = simulate("complete", data, module, config)

@@ -34,7 +34,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
 
 DATA, GOES = blobs([5, 20, 12, 9, 7]), ForgetRequest.whole_peer(2)
 LOCAL = LocalSteps(epochs=1, batch_size=7, momentum=0.5, weight_decay=0.1)
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=4,
     trainer=ClientSampling(fraction=0.4),
     local=LOCAL,

@@ -18,7 +18,7 @@ def test_on_the_complete_graph_it_is_the_average_by_rows(optimizer, gone):
         data = data.without(ForgetRequest.whole_peer(gone).resolve(data))
         del parts[gone]
     local = LocalSteps(steps=4, batch_size=None, optimizer=optimizer, weight_decay=0.1)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=3, local=local, peer_weighting="updates", dtype="float64"
     )
     run = simulate("complete", data, torch.nn.Linear(4, 3), config)

@@ -74,7 +74,7 @@ def test_a_state_without_slots_starts_the_trackers_anew():
 )
 def test_what_the_iteration_has_not_is_refused(local, message):
     with pytest.raises(InvalidArgumentError, match=message):
-        SimulationConfig(trainer=GradientTracking(), local=local)
+        SimulationConfig.plain(trainer=GradientTracking(), local=local)
 
 
 def test_a_norm_bound_is_refused_for_trackers():

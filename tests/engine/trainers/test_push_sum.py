@@ -102,7 +102,7 @@ def test_without_learning_all_reach_the_plain_mean(case):
 
 
 def test_on_doubly_stochastic_weights_it_is_d_sgd():
-    plain = pushed(path4(), trainer=SimulationConfig().trainer)
+    plain = pushed(path4(), trainer=SimulationConfig.plain().trainer)
     assert (pushed(path4()).state.params - plain.state.params).abs().max() < 1e-14
 
 
@@ -143,7 +143,9 @@ def test_a_directed_graph_gets_push_sum_unless_another_trainer_is_asked_for(capl
         simulate(ARCS, data, "logistic", rounds=2).config.trainer, PushSum
     )
     assert "PushSum" not in caplog.text
-    simulate(ARCS, data, "logistic", SimulationConfig(rounds=2))  # as in version 0.1.0
+    simulate(
+        ARCS, data, "logistic", SimulationConfig.plain(rounds=2)
+    )  # as in version 0.1.0
     assert re.search(r"got d-sgd.*PushSum", caplog.text)
     with pytest.raises(DisconnectedGraphError):
         pushed(nx.path_graph(4, nx.DiGraph))
@@ -162,7 +164,7 @@ def test_a_directed_graph_gets_push_sum_unless_another_trainer_is_asked_for(capl
 )
 def test_what_would_lose_mass_is_refused(changes, words):
     with pytest.raises(InvalidArgumentError, match=words):
-        SimulationConfig(trainer=PushSum(), **changes)
+        SimulationConfig.plain(trainer=PushSum(), **changes)
 
 
 @pytest.mark.parametrize(

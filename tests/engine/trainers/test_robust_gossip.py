@@ -97,11 +97,15 @@ def test_clipping_nothing_is_d_sgd_in_any_network(faults, schedule):
 def test_layers_that_stay_at_their_peers_are_not_combined():
     data = blobs([8] * 5, dtype=np.float64)
     bias = tuple(
-        simulate("ring", data, "logistic", SimulationConfig(rounds=1)).model.segments
+        simulate(
+            "ring", data, "logistic", SimulationConfig.plain(rounds=1)
+        ).model.segments
     )[-1:]
     fields = {"rounds": 4, "local_layers": bias, "dtype": "float64"}
     ours, plain = (
-        simulate("ring", data, "logistic", SimulationConfig(trainer=trainer, **fields))
+        simulate(
+            "ring", data, "logistic", SimulationConfig.plain(trainer=trainer, **fields)
+        )
         for trainer in (UNCLIPPED, DSgd())
     )
     assert_close(ours, plain.state.params)

@@ -295,7 +295,7 @@ def test_a_flat_model_counts_by_its_loss_and_the_weights_it_starts_from():
 
 
 def objects_sweep(**base):
-    config = SimulationConfig(rounds=2, local=LocalSteps(learning_rate=0.3))
+    config = SimulationConfig.plain(rounds=2, local=LocalSteps(learning_rate=0.3))
     base = {"data": digits(), "model": cnn(), "training": config, "forget": PEER} | base
     base |= {"topology": nx.path_graph(3), "evaluation": {"metrics": ["test-accuracy"]}}
     axes = {"unlearning": [FineTune(rounds=1), script(MINE)["MyScale"]()]}
@@ -330,7 +330,7 @@ def test_workers_give_the_same_results_for_objects(tmp_path, engine):
 
 
 def test_unconverged_training_is_noted(tmp_path):
-    config = SimulationConfig(rounds=4, evaluate_every=1)
+    config = SimulationConfig.plain(rounds=4, evaluate_every=1)
     small(config=config, rounds=None, protocols="retrain", folder=tmp_path / "b")
     assert "Note: Training had not converged" in str(BenchmarkResult.of(tmp_path / "b"))
 
@@ -386,8 +386,8 @@ class Plain:
         ({"protocols": "retrian"}, "did you mean 'retrain'"),
         ({"protocols": ["retrain", "retrain"]}, "drop one of the two"),
         ({"protocols": Plain()}, "must be a dataclass"),
-        ({"model": nn.Linear}, "pass an instance"),
-        ({"config": SimulationConfig()}, "rounds: must not be passed"),
+        ({"model": nn.Linear}, "without arguments"),
+        ({"config": SimulationConfig.plain()}, "rounds: must not be passed"),
     ],
 )
 def test_bad_input_is_rejected_before_anything_is_written(tmp_path, arguments, message):

@@ -24,7 +24,7 @@ TIME = "cost-simulated-seconds"
 
 
 def private(epsilon):
-    return SimulationConfig(rounds=12, trainer=dfl.DpGossip(epsilon=epsilon))
+    return SimulationConfig.plain(rounds=12, trainer=dfl.DpGossip(epsilon=epsilon))
 
 
 def words(figure):
@@ -91,7 +91,7 @@ def test_a_study_of_topology_measures_each_source_once_and_resumes(
 
 def test_one_case_without_a_derivative_decides_the_mode_of_all(tmp_path):
     study = TRACED | {"peers": 4, "request": ROLES[0]}
-    configs = [SimulationConfig(rounds=12), private(4)]
+    configs = [SimulationConfig.plain(rounds=12), private(4)]
     assert set(benchmark(config=configs, **study).to_frame()["influence-mode"]) == {
         "leave_out"
     }
@@ -165,7 +165,7 @@ def test_a_study_of_training_has_its_scores_costs_and_epsilon(as_object, tmp_pat
     data = dfl.PeerData.from_tensors(
         parts, test=(loaded.test.inputs, loaded.test.labels)
     )
-    configs = [private(1), private(8), SimulationConfig(rounds=12)]
+    configs = [private(1), private(8), SimulationConfig.plain(rounds=12)]
     result = benchmark("ring", data if as_object else named, peers=5, config=configs)
     frame = result.to_frame()
     for row, config in zip(frame.to_dict("records"), configs, strict=True):
@@ -197,7 +197,7 @@ def test_a_refusal_before_or_after_training_costs_only_its_row(share, tmp_path):
     base = {
         "topology": {"use": "exponential", "n": 5},
         "data": DATA,
-        "training": {"rounds": 3, "record": {"parts": []}},
+        "training": {"converge": False, "rounds": 3, "record": {"parts": []}},
         "forget": ROLES[0],
         "unlearning": ["rr-du", "fed-eraser", "retrain"],
     }

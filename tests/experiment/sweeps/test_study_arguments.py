@@ -53,7 +53,7 @@ def test_a_file_that_converges_selects_an_omitted_trainer(given, trainer, tmp_pa
 
 def test_small_features_are_announced_unless_the_rate_was_chosen(caplog):
     data, model = peers_of(split_graph(0.01), "gcn")
-    chosen = SimulationConfig(rounds=1, local=dfl.LocalSteps(learning_rate=2.0))
+    chosen = SimulationConfig.plain(rounds=1, local=dfl.LocalSteps(learning_rate=2.0))
     benchmark("ring", data, model, config=chosen)
     assert "node features" not in caplog.text
     benchmark("ring", data, model, rounds=1)
@@ -89,7 +89,7 @@ def test_iterators_give_the_cases_of_lists():
     lists = {
         "topology": [nx.cycle_graph(5), nx.path_graph(5)],
         "request": [ForgetRequest.whole_peer(k) for k in (3, 1)],
-        "config": [SimulationConfig(rounds=1)],
+        "config": [SimulationConfig.plain(rounds=1)],
         "protocols": ["retrain"],
         "metrics": ["parameter-distance"],
         "seeds": [2],
@@ -109,7 +109,11 @@ def test_iterators_give_the_cases_of_lists():
         ("topology", np.ones((3, 3)), [""]),
         ("data", {"partition": {"use": "dirichlet"}}, [""]),
         ("config", {"local": {"steps": 2}}, [""]),
-        ("config", {"local": SimulationConfig(), "usual": None}, ["local", "usual"]),
+        (
+            "config",
+            {"local": SimulationConfig.plain(), "usual": None},
+            ["local", "usual"],
+        ),
         ("request", {"kind": "each-peer"}, [""]),
         ("protocols", {"short": dfl.FineTune(rounds=1)}, ["short"]),
         ("peers", {"few": 3}, ["few"]),

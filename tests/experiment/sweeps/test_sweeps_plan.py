@@ -96,7 +96,7 @@ def test_a_resolved_configuration_is_swept_like_the_file_it_came_from():
 
 
 def test_a_section_with_another_seed_keeps_it():
-    base = tiny(seed=5, training={"rounds": 2, "seed": 9})
+    base = tiny(seed=5, training={"converge": False, "rounds": 2, "seed": 9})
     sweep = Sweep(base=base, axes={}, seeds=(1, 2))
     assert seen(sweep, "seed", "training.seed") == [(1, 9), (2, 9)]
 
@@ -259,6 +259,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 3
 [sweep]
 seeds = [0, 1]

@@ -129,7 +129,10 @@ def test_more_values_and_seeds_keep_the_finished_cases(tmp_path, clean, calls):
         ({"seeds": (1,)}, r"2 of its 4 cases .*seed=0; seeds lack 0"),
         ({"axes": {"unlearning.0.epsilon": [1.0]}}, r"0\.epsilon lacks 0\.5"),
         ({"axes": {"training.rounds": [2]}}, r"training\.rounds is a new axis"),
-        ({"base": forgetting(training={"rounds": 2})}, r"base differs in training\."),
+        (
+{"base": forgetting(training={"converge": False, "rounds": 2})},
+ r"base differs in training\.",
+),
     ],
 )  # fmt: skip
 def test_another_plan_is_refused_and_nothing_changes(tmp_path, clean, fields, words):

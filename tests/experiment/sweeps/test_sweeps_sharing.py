@@ -29,7 +29,11 @@ pytestmark = pytest.mark.long
 FINAL, REFERENCE = "state/final.safetensors", "reference/r0/state.safetensors"
 ONCE = ["training", "retraining"]
 PRIVATE = {
-    "training": {"rounds": 3, "trainer": {"use": "dp-gossip", "noise_multiplier": 4}},
+    "training": {
+        "converge": False,
+        "rounds": 3,
+        "trainer": {"use": "dp-gossip", "noise_multiplier": 4},
+    },
     "unlearning": [{"use": "fine-tune"}],
 }
 
@@ -71,7 +75,10 @@ def results(case):
 
 def with_training(**training):
     protocols = [{"use": "fine-tune"}, {"use": "retrain"}]
-    return {"training": {"rounds": 3, **training}, "unlearning": protocols}
+    return {
+        "training": {"converge": False, "rounds": 3, **training},
+        "unlearning": protocols,
+    }
 
 
 @pytest.mark.matrix(cover=())
@@ -85,6 +92,7 @@ def with_training(**training):
         with_training(trainer={"use": "push-sum"}),
         {
             "training": {
+                "converge": False,
                 "rounds": 3,
                 "faults": {"models": [{"use": "message-loss", "p": 0.2}]},
             }

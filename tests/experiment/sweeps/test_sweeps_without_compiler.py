@@ -10,7 +10,7 @@ from dfl_unlearn.engine.kernels import compiler, selection
 @pytest.mark.long
 def test_the_workers_of_a_sweep_give_one_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(selection, "is_library_available", lambda _: True)
-    if not selection._has_avx_c_library(SimulationConfig()):
+    if not selection._has_avx_c_library(SimulationConfig.plain()):
         pytest.skip("auto uses no C kernel on this processor")
     monkeypatch.setenv("CC", "no-such-compiler")
     monkeypatch.setattr(compiler, "FALLBACK_CAUSE", [])

@@ -379,7 +379,7 @@ def test_the_command_writes_a_benchmark_of_the_choice_on_other_seeds(tmp_path, c
 
 @pytest.mark.long
 def test_a_time_that_is_only_a_lower_bound_is_marked():
-    config = SimulationConfig(rounds=20, schedule=RandomMatching())
+    config = SimulationConfig.plain(rounds=20, schedule=RandomMatching())
     study = {"data": DATA, "request": CLASS, "config": config, "progress": False}
     tuned = tune(protocols="newton-fisher", trials=1, max_cost={"time": 10}, **study)
     assert "≥" in str(tuned)

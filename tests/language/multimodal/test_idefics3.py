@@ -253,7 +253,7 @@ def test_peers_train_retrain_and_answer_as_in_plain_transformers(folder, kind):
         labels[:, : inputs(text).input_ids.shape[1]] = -100
         return plain(**whole, labels=labels).loss
 
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=2, local=LocalSteps(batch_size=None, learning_rate=1)
     )
     run = simulate("path", peers_of(model, [[3, 0, 1], [2]]), model, config)

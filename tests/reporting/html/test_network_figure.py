@@ -87,7 +87,7 @@ def test_peers_stand_where_their_graph_has_them():
 
 @pytest.mark.long
 def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
-    config = SimulationConfig(rounds=200)
+    config = SimulationConfig.plain(rounds=200)
     run = simulate(load_topology("torus", n=64), blobs([4] * 64), "logistic", config)
     view = ResultsView.of(run)
     page = report_page(view)

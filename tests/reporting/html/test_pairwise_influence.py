@@ -48,7 +48,7 @@ def test_nothing_is_held_outside_the_light_cone():
 
 
 def test_a_network_that_failed_is_followed_through_what_really_mixed():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6, faults=FaultPlan(models=(MessageLoss(p=0.5),), weight_policy="self")
     )
     run = simulate("ring", blobs([6] * 5), "logistic", config)
@@ -63,12 +63,12 @@ def test_a_network_that_failed_is_followed_through_what_really_mixed():
 
 def test_many_replays_are_not_made_for_a_page(monkeypatch):
     monkeypatch.setattr(sources, "_MOST_REPLAYED", 39)
-    run = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
+    run = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig.plain(rounds=8))
     assert pairwise_influence(run, np.array([1, 8])).mode == "mixing_power"
 
 
 def test_a_small_run_is_followed_exactly_from_every_peer():
-    run = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
+    run = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig.plain(rounds=8))
     pairs = pairwise_influence(run, np.array([1, 3, 8]))
     assert pairs.mode == "exact" == best_influence(run, 0).mode
     for source in range(5):
@@ -90,7 +90,7 @@ class RingThenComplete:
 
 @pytest.fixture(scope="module")
 def changing():
-    config = SimulationConfig(rounds=4, schedule=RingThenComplete())
+    config = SimulationConfig.plain(rounds=4, schedule=RingThenComplete())
     return simulate("ring", blobs([6] * 6), "logistic", config)
 
 
@@ -111,7 +111,9 @@ def test_a_network_that_changes_has_no_light_cone_of_its_first_one(changing):
     page = html.unescape(report_page(changing))
     assert "The topology changed every round" in page
     assert "Nothing can arrive before" not in page
-    steady = simulate("ring", blobs([6] * 6), "logistic", SimulationConfig(rounds=4))
+    steady = simulate(
+        "ring", blobs([6] * 6), "logistic", SimulationConfig.plain(rounds=4)
+    )
     assert "Nothing can arrive before" in html.unescape(report_page(steady))
     for run, cones in ((changing, 0), (steady, 1)):
         axes = draw("influence-front", ResultsView.of(run)).axes[0]

@@ -109,7 +109,7 @@ def test_every_figure_and_sentence_follows_the_chosen_peer(
     """On a path the peers differ in their hops, shares and rounds."""
     if mode != "exact":
         monkeypatch.setattr(influence_matrix, "_MOST_REPLAYED", 0)
-    config = SimulationConfig(rounds=20, evaluate_every=1)
+    config = SimulationConfig.plain(rounds=20, evaluate_every=1)
     run = simulate("path", blobs([6] * 4), "logistic", config)
     with opened(browser, write_report(run, tmp_path / "page.html")) as page:
         page.tab.locator(".round").fill("9")
@@ -230,7 +230,7 @@ def test_a_click_on_a_peer_shows_whom_it_reached_and_who_reached_it(browser, fil
 
 def test_a_peer_is_grey_and_not_counted_until_it_joins(browser, tmp_path):
     data = blobs([9, 5, 12, 7])
-    run = simulate("path", data, "logistic", SimulationConfig(rounds=3))
+    run = simulate("path", data, "logistic", SimulationConfig.plain(rounds=3))
     new = data.local(1).inputs + 1, data.local(1).labels
     file = write_report(run.join(new, neighbors=[2]).train(2), tmp_path / "run.html")
     grey = "rgb(196, 201, 209)"

@@ -387,7 +387,7 @@ def test_a_page_that_would_grow_too_large_shortens_its_table(privacy, monkeypatc
 def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
     base = {
         "topology": {"use": "ring", "n": 4},
-        "training": {"rounds": 3},
+        "training": {"converge": False, "rounds": 3},
         "forget": [{"kind": "samples", "peer": 1, "fraction": 0.1}],
         "unlearning": [{"use": "newton-fisher"}, {"use": "fine-tune"}],
     }

@@ -29,6 +29,8 @@ def test_every_run_is_a_named_line_over_its_own_bytes():
 
 
 def test_runs_of_different_tasks_are_refused():
-    classes = simulate("ring", blobs([5] * 3), "logistic", SimulationConfig(rounds=1))
+    classes = simulate(
+        "ring", blobs([5] * 3), "logistic", SimulationConfig.plain(rounds=1)
+    )
     with pytest.raises(InvalidArgumentError, match="with the same test metric"):
         plot([classes, trained(DSgd())])

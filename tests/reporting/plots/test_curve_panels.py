@@ -144,7 +144,7 @@ def test_a_heat_map_names_each_guarantee(sweep):
 def test_the_data_of_private_training_hold_the_plotted_epsilon():
     data = dfl.PeerData.load("gaussian-classes", peers=4)
     trainers = [dfl.DpGossip(epsilon=epsilon) for epsilon in (2, 5)]
-    configs = [dfl.SimulationConfig(trainer=one, rounds=3) for one in trainers]
+    configs = [dfl.SimulationConfig.plain(trainer=one, rounds=3) for one in trainers]
     figure = plot(dfl.benchmark("path", data, config=configs), "privacy-utility")
     frame = figure.frame()
     assert frame["epsilon"].tolist() == pytest.approx([2, 5], rel=1e-3)

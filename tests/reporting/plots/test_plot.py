@@ -31,7 +31,7 @@ def trained(places):
     graph = nx.path_graph(PLACES)
     nx.set_node_attributes(graph, places, "pos")
     data = PeerData.load("gaussian-classes", peers=4)
-    return simulate(graph, data, "logistic", SimulationConfig(rounds=6))
+    return simulate(graph, data, "logistic", SimulationConfig.plain(rounds=6))
 
 
 @pytest.fixture(scope="module")

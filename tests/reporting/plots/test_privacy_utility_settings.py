@@ -13,7 +13,7 @@ DATA = dfl.PeerData.load("gaussian-classes", peers=4)
 
 def study(*settings):
     configs = [
-        dfl.SimulationConfig(
+        dfl.SimulationConfig.plain(
             rounds=own.get("rounds", 3),
             trainer=dfl.DpGossip(**{k: v for k, v in own.items() if k != "rounds"}),
         )

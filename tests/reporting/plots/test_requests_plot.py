@@ -13,7 +13,7 @@ DATA = blobs([14, 9, 11, 8])
 
 
 def served(protocols, **settings):
-    config = dfl.SimulationConfig(rounds=6, evaluate_every=2, **settings)
+    config = dfl.SimulationConfig.plain(rounds=6, evaluate_every=2, **settings)
     run, outcomes = dfl.simulate("path", DATA, "logistic", config), []
     for k, protocol in enumerate(protocols):
         request = dfl.ForgetRequest.samples(k % 2, [2 * k, 2 * k + 1])

@@ -102,7 +102,7 @@ def test_the_default_metric_follows_the_request(run, asked, reference, metric):
 
 def test_the_mean_of_a_panel_leaves_out_a_peer_that_left_by_a_fault(run):
     faults = dfl.FaultPlan(models=(dfl.ScheduledChurn(events=((4, 1, "leave"),)),))
-    config = dfl.SimulationConfig(rounds=6, faults=faults)
+    config = dfl.SimulationConfig.plain(rounds=6, faults=faults)
     result = compare(simulate("ring", run.data, "logistic", config), PEER, "retrain")
     figure = plot(result, "unlearning", metric="test-accuracy")
     means = result.to_frame()["test-accuracy"][figure.frame()["panel"].unique()]

@@ -57,7 +57,7 @@ def made_run(n=4, *, kind="ring", record=True, history=True, name="ring", seed=0
         topology=topology,
         data=data,
         model=model,
-        config=SimulationConfig(rounds=ROUNDS, seed=seed),
+        config=SimulationConfig.plain(rounds=ROUNDS, seed=seed),
         state=random_state(n, model.size, 1),
         record=TrainingRecord(
             plan=RecordPlan(),

@@ -18,7 +18,7 @@ def unconverged(run, protocol):
 
 
 def test_imported_models_are_told_which_training_the_reference_has(data):
-    config = dfl.SimulationConfig(rounds=2)
+    config = dfl.SimulationConfig.plain(rounds=2)
     states = torch.zeros(5, 650)
     run = dfl.TrainedRun.from_states("ring", data, "logistic", states, config)
     note = unconverged(run, "newton-fisher")

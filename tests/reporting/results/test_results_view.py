@@ -122,7 +122,9 @@ def test_given_tables_are_used_one_per_outcome():
 
 
 def test_influence_is_exact_where_that_costs_little():
-    run = simulate("ring", blobs([5, 6, 4, 5]), "logistic", SimulationConfig(rounds=6))
+    run = simulate(
+        "ring", blobs([5, 6, 4, 5]), "logistic", SimulationConfig.plain(rounds=6)
+    )
     trace = ResultsView.of(run).influence()
     assert trace.mode == "exact"
     np.testing.assert_array_equal(trace.norms, track_influence(run, 0).norms)

@@ -120,7 +120,7 @@ def test_damaged_names_are_reported_with_their_file(tmp_path):
 @pytest.mark.long
 def test_an_omitted_default_is_no_other_value(tmp_path):
     steps = [dfl.LocalSteps(learning_rate=rate) for rate in (0.01, 0.1, 1)]
-    configs = [SimulationConfig(rounds=1, local=one) for one in steps]
+    configs = [SimulationConfig.plain(rounds=1, local=one) for one in steps]
     result = benchmark(config=configs, **STUDY, folder=tmp_path / "study")
     titles = [f"learning rate={rate}" for rate in (0.01, 0.1, 1)]
     assert result.to_frame()["setting"].tolist() == titles
@@ -166,7 +166,7 @@ def test_dictionaries_name_the_values_of_every_axis(tmp_path):
         {"west": tmp_path / "a.gml", "east": "ring"},
         request={"first": request(0), "last": request(3)},
         protocols={"brief": dfl.FineTune(rounds=1)},
-        config={"short": {"rounds": 1}, "long": SimulationConfig(rounds=2)},
+        config={"short": {"rounds": 1}, "long": SimulationConfig.plain(rounds=2)},
         **STUDY,
     )
     table = dfl.BenchmarkResult.of(result.view.root)

@@ -1,7 +1,6 @@
 """One function selects the notes of every table, by their kinds."""
 
 import math
-from dataclasses import replace
 
 import pytest
 
@@ -17,7 +16,6 @@ from dfl_unlearn.reporting.results.missing_results import missing_reason
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.table_notes import select_notes
 from dfl_unlearn.reporting.results.trial import Trial
-from dfl_unlearn.simulation.training.defaults import has_default_steps
 
 
 def trial(method, seed, *notes, after=0.9, **fields):
@@ -118,27 +116,12 @@ def test_a_benchmark_warns_of_a_ruined_model_with_the_figures_of_a_named_seed():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_default", [True, False])
-def test_unconverged_training_gets_a_remedy_that_it_does_not_use(is_default):
+def test_unconverged_training_gets_a_remedy():
     data = dfl.PeerData.load("digits", 12, "dirichlet", alpha=0.1)
-    config = dfl.SimulationConfig(rounds=6)
-    if is_default:
-        config = dfl.converging(data, "logistic", rounds=6)
-    run = dfl.simulate("ring", data, "logistic", config)
+    run = dfl.simulate("ring", data, "logistic", rounds=6)
     result = dfl.compare(run, dfl.ForgetRequest.whole_peer(3), ["retrain"])
     (note,) = (note for note in result.notes if note.kind == "unconverged")
-    assert ("converge = true" in note) != is_default
-    assert ("more than 6 rounds" in note) == is_default
-
-
-@pytest.mark.parametrize("planned", [1, 6, 7, 20, 60, 333, 1000])
-def test_default_training_is_recognized_after_further_rounds(planned):
-    data = dfl.PeerData.load("digits", 3)
-    run = dfl.simulate("ring", data, "logistic", rounds=1)
-    longer = replace(dfl.converging(data, run.model, rounds=planned), rounds=1500)
-    assert has_default_steps(longer, data, run.model)
-    other = replace(longer, local=replace(longer.local, steps=77))
-    assert not has_default_steps(other, data, run.model)
+    assert "more than 6 rounds" in note
 
 
 @pytest.mark.long

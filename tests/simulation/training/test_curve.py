@@ -26,7 +26,7 @@ from dfl_unlearn.simulation.training.convergence_warnings import convergence_war
 from tests.engine.test_inference import blobs
 
 DATA = blobs()
-CONFIG = SimulationConfig(rounds=6, evaluate_every=2)
+CONFIG = SimulationConfig.plain(rounds=6, evaluate_every=2)
 REQUEST = ForgetRequest.whole_peer(1)
 
 
@@ -131,7 +131,7 @@ def test_neither_a_table_nor_a_report_reads_the_curve_of_a_reference(
 
 
 def test_a_hard_subset_is_not_taken_for_a_lack_of_convergence():
-    config = SimulationConfig(rounds=40, evaluate_every=10)
+    config = SimulationConfig.plain(rounds=40, evaluate_every=10)
     run = simulate("complete", DATA, "logistic", config)
     flat = peer_scores(run.model, run.state.params, DATA, rows=128)
     scores = np.stack([flat, flat, flat, flat + 0.1])

@@ -24,7 +24,7 @@ STOPPING = {"evaluate_every": 2, "local": LocalSteps(learning_rate=0.5, steps=4)
 
 @pytest.fixture(scope="module")
 def stopped():
-    config = SimulationConfig(rounds=400, patience=3, **STOPPING)
+    config = SimulationConfig.plain(rounds=400, patience=3, **STOPPING)
     return simulate("ring", DATA, "logistic", config)
 
 
@@ -32,15 +32,15 @@ def test_the_run_is_that_of_its_best_round(stopped):
     rounds = stopped.state.round
     assert 2 < rounds < 300
     kernel = stopped.info["arithmetic"]["kernel"]  # chosen by the planned rounds
-    config = SimulationConfig(rounds=rounds, kernel=kernel, **STOPPING)
+    config = SimulationConfig.plain(rounds=rounds, kernel=kernel, **STOPPING)
     assert stopped.digest == simulate("ring", DATA, "logistic", config).digest
-    longer = SimulationConfig(rounds=rounds + 6, **STOPPING)
+    longer = SimulationConfig.plain(rounds=rounds + 6, **STOPPING)
     scores = simulate("ring", DATA, "logistic", longer).history.accuracy.mean(axis=1)
     assert np.argmax(scores) == len(scores) - 4
 
 
 def test_a_folder_keeps_the_best_state_and_goes_on_from_it(stopped, tmp_path):
-    config = SimulationConfig(rounds=400, patience=3, **STOPPING)
+    config = SimulationConfig.plain(rounds=400, patience=3, **STOPPING)
     kept = simulate("ring", DATA, "logistic", config, folder=tmp_path)
     assert kept.digest == stopped.digest == load_run(tmp_path).digest
     assert resume(tmp_path, rounds=stopped.state.round + 2).state.round == (
@@ -51,7 +51,9 @@ def test_a_folder_keeps_the_best_state_and_goes_on_from_it(stopped, tmp_path):
 @pytest.mark.parametrize("schedule", ["constant", "cosine"])
 def test_the_best_state_stays_through_retraining_and_resuming(schedule, tmp_path):
     local = LocalSteps(learning_rate=0.5, steps=4, lr_schedule=schedule, warmup=2)
-    config = SimulationConfig(rounds=90, patience=1, evaluate_every=2, local=local)
+    config = SimulationConfig.plain(
+        rounds=90, patience=1, evaluate_every=2, local=local
+    )
     run = simulate("ring", DATA, "logistic", config, folder=tmp_path)
     assert 2 < run.state.round < 80
     rates = [local.rate(t, 90) for t in range(run.state.round)]
@@ -78,4 +80,4 @@ def test_a_claim_names_the_number_of_rounds_that_the_rows_helped_to_choose(stopp
 )
 def test_what_does_not_go_with_it_is_refused(options, words):
     with pytest.raises(InvalidArgumentError, match=words):
-        SimulationConfig(**{"patience": 2, **options})
+        SimulationConfig.plain(**{"patience": 2, **options})

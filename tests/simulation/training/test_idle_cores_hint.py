@@ -10,7 +10,7 @@ from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.simulation.training import idle_cores_hint
 
-CONFIG = SimulationConfig(rounds=12, kernel="loop", evaluate_every=0)
+CONFIG = SimulationConfig.plain(rounds=12, kernel="loop", evaluate_every=0)
 
 
 @pytest.fixture

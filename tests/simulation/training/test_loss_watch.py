@@ -24,7 +24,9 @@ def said(caplog, data, losses, num_classes=10, **local):
         input_shape=tuple(data.store.inputs.shape[1:]),
         num_classes=num_classes,
     )
-    watch = DivergenceMonitor(data, model, SimulationConfig(local=LocalSteps(**local)))
+    watch = DivergenceMonitor(
+        data, model, SimulationConfig.plain(local=LocalSteps(**local))
+    )
     caplog.clear()
     for done, loss in enumerate(losses, start=1):
         every = np.full(data.n, loss[0])
@@ -74,7 +76,7 @@ def test_errors_of_numbers_are_compared_with_their_variance(caplog):
 
 @pytest.mark.parametrize(("rate", "times"), [(0.5, 0), (10.0, 1)])
 def test_training_tells_of_a_rate_that_is_too_large(caplog, data, rate, times):
-    config = SimulationConfig(rounds=30, local=LocalSteps(learning_rate=rate))
+    config = SimulationConfig.plain(rounds=30, local=LocalSteps(learning_rate=rate))
     simulate("ring", data, "logistic", config)
     told = [r.getMessage() for r in caplog.records if r.name == NAME]
     assert len(told) == times

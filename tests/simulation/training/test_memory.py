@@ -35,7 +35,7 @@ from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.unlearning.apply import unlearn
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5))
+CONFIG = SimulationConfig.plain(rounds=6, local=LocalSteps(batch_size=5))
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 INLINE = ExecutionConfig()
 BENCHMARK = Path(__file__).parents[3] / "benchmarks" / "memory.py"

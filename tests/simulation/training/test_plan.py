@@ -10,7 +10,7 @@ from dfl_unlearn.simulation import simulator
 from dfl_unlearn.simulation.training import loop
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
-CONFIG = SimulationConfig(rounds=1)
+CONFIG = SimulationConfig.plain(rounds=1)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from dfl_unlearn.simulation.simulator import resume, simulate
 from dfl_unlearn.simulation.training import kernel_timing
 
 SIZES = [9, 4, 12]
-CONFIG = SimulationConfig(rounds=3, kernel="probe", evaluate_every=0)
+CONFIG = SimulationConfig.plain(rounds=3, kernel="probe", evaluate_every=0)
 
 
 class Stubborn(nn.Module):

@@ -39,7 +39,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 DATA = blobs([12, 7, 9, 10])
-MOMENTUM = SimulationConfig(
+MOMENTUM = SimulationConfig.plain(
     rounds=9, local=LocalSteps(batch_size=5, momentum=0.3), evaluate_every=2
 )
 PRIVATE = replace(

@@ -78,7 +78,7 @@ def test_the_forgotten_values_change_no_bit(
 ):
     model = FlatModel.from_module(module, "cross-entropy", saw="no_data")
     local = LocalSteps(batch_size=batch_size, epochs=1)
-    config = SimulationConfig(rounds=3, kernel=kernel, local=local)
+    config = SimulationConfig.plain(rounds=3, kernel=kernel, local=local)
     run = simulate("ring", samples(), model, config)
     other = run.replaced(data=with_other_forget_set(run.data, request_, value))
     one, two = (unlearn(each, request_, "retrain") for each in (run, other))

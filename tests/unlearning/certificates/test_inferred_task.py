@@ -10,7 +10,7 @@ FIRST = ForgetRequest.samples(0, [0])
 
 
 def trained(data):
-    return simulate("complete", data, "mlp", SimulationConfig(rounds=1))
+    return simulate("complete", data, "mlp", SimulationConfig.plain(rounds=1))
 
 
 def status(data):

@@ -27,7 +27,7 @@ def status(model, protocol="retrain"):
     x = torch.rand(3, 6, 4, generator=torch.Generator().manual_seed(0))
     peers = [(rows, torch.arange(6) % 2) for rows in x]
     data = PeerData.from_tensors(peers, test=peers[0], feature_bound=1.0)
-    run = simulate("ring", data, model, SimulationConfig(rounds=2))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=2))
     return unlearn(run, ForgetRequest.samples(1, [0]), protocol).certificate.status
 
 

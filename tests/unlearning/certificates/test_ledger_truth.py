@@ -58,7 +58,7 @@ def trained():
     data = PeerData.from_tensors(peers, test=peers[-1])
     model = models.build("linear", input_shape=(1,), l2=1.0, bias=False)
     local = LocalSteps(batch_size=None, learning_rate=0.1)
-    config = SimulationConfig(rounds=60, dtype="float64", local=local)
+    config = SimulationConfig.plain(rounds=60, dtype="float64", local=local)
     return simulate("complete", data, model, config)
 
 

@@ -38,7 +38,9 @@ def trained(batch_size, last=12):
     peers = [(X[0], Y), (X[1], Y), (X[2, :last], Y[:last])]
     data = PeerData.from_tensors(peers, peers[0], feature_bound=1.0)
     local = LocalSteps(batch_size=batch_size, epochs=1)
-    return simulate("ring", data, "logistic", SimulationConfig(rounds=4, local=local))
+    return simulate(
+        "ring", data, "logistic", SimulationConfig.plain(rounds=4, local=local)
+    )
 
 
 @pytest.mark.parametrize(
@@ -160,7 +162,9 @@ def test_a_condition_is_found_although_its_name_has_a_colon():
 def test_a_method_names_its_recipe_and_its_batches(method, batch_size, reference):
     def alone(first):
         data = PeerData.from_tensors([(X[0, first:], Y[first:])], (X[1], Y))
-        config = SimulationConfig(rounds=8, local=LocalSteps(batch_size=batch_size))
+        config = SimulationConfig.plain(
+            rounds=8, local=LocalSteps(batch_size=batch_size)
+        )
         return simulate("single", data, "logistic", config)
 
     request = ForgetRequest.samples(0, [0, 1, 2])
@@ -213,7 +217,7 @@ def test_a_stored_certificate_keeps_the_wording_of_its_reference():
 
 def test_a_partition_by_labels_is_stated_and_does_not_lower_the_status():
     data = PeerData.load("gaussian-classes", peers=3, partition="dirichlet", alpha=1.0)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=1))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=1))
     certificate = unlearn(run, ForgetRequest.samples(0, [0]), "retrain").certificate
     assert certificate.status == "exact"
     assert "the peers' training sets as they were partitioned" in str(certificate)

@@ -86,7 +86,7 @@ def setting(labels, request):
         Topology.single(),
         data,
         models.build("mlp", input_shape=(64,), num_classes=10, hidden=(128, 64)),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=60,
             local=LocalSteps(
                 epochs=1,

@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 @pytest.fixture(scope="module")
 def task():
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(24,))
-    config = SimulationConfig(rounds=2, evaluate_every=0, dtype="float64")
+    config = SimulationConfig.plain(rounds=2, evaluate_every=0, dtype="float64")
     run = simulate(Topology.single(), blobs([15], dtype=np.float64), model, config)
     return local_task(run, ForgetRequest.samples(peer=0, indices=[0, 3, 5]))
 

@@ -32,7 +32,7 @@ def run():
         Topology.single(),
         blobs([30], dtype=np.float64),
         model,
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=20,
             local=LocalSteps(batch_size=10, learning_rate=0.2),
             evaluate_every=0,

@@ -29,7 +29,7 @@ def training(data, hidden, rounds, seed):
             num_classes=10,
             hidden=hidden,
         ),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=rounds,
             seed=seed,
             local=LocalSteps(

@@ -39,7 +39,7 @@ def trained(data, seed):
         Topology.single(),
         data,
         MODEL,
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=60,
             seed=seed,
             local=LocalSteps(

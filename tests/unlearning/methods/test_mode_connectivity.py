@@ -50,7 +50,7 @@ def task():
         Topology.single(),
         blobs([40]),
         model,
-        SimulationConfig(rounds=3, evaluate_every=0, dtype="float64"),
+        SimulationConfig.plain(rounds=3, evaluate_every=0, dtype="float64"),
     )
     return local_task(run, ForgetRequest.samples(peer=0, indices=[0, 1, 2]))
 

@@ -133,7 +133,9 @@ def test_training_in_a_network_is_not_repeated_by_one_peer():
         "ring",
         blobs([20, 20, 20]),
         mlp(),
-        SimulationConfig(rounds=2, local=LocalSteps(batch_size=8), evaluate_every=0),
+        SimulationConfig.plain(
+            rounds=2, local=LocalSteps(batch_size=8), evaluate_every=0
+        ),
     )
     request = ForgetRequest.samples(peer=0, indices=[0], request_id="r0")
     certificate = act(Retrain(), local_task(network, request)).certificate
@@ -146,7 +148,7 @@ def test_private_training_is_not_repeated_without_its_noise():
         trained().topology,
         blobs([48]),
         mlp(),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=2,
             trainer=DpGossip(noise_multiplier=1.0, clip_norm=1.0),
             evaluate_every=0,
@@ -179,7 +181,7 @@ def test_the_least_record_that_serves_it_is_enough():
         trained().topology,
         blobs([48], dtype=np.float64),
         mlp(),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=6,
             local=LocalSteps(batch_size=12),
             evaluate_every=0,

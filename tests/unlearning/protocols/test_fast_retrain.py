@@ -22,7 +22,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.protocols import fast_retrain
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=6, dtype="float64")
+CONFIG = SimulationConfig.plain(rounds=6, dtype="float64")
 SAMPLES = ForgetRequest.samples(peer=1, indices=[0, 4])
 REQUESTS = [SAMPLES, ForgetRequest.whole_peer(2), ForgetRequest.class_(0)]
 

@@ -39,7 +39,7 @@ def regression(sizes=SIZES, features=4, scale=1.0):
 def trained(data, model, topology="path", faults=(), folder=None, rounds=6):
     policy = "self" if faults and topology == "exponential" else "symmetric_drop"
     plan = dfl.FaultPlan(models=faults, weight_policy=policy)
-    config = dfl.SimulationConfig(rounds=rounds, faults=plan)
+    config = dfl.SimulationConfig.plain(rounds=rounds, faults=plan)
     return dfl.simulate(topology, data, model, config, folder=folder)
 
 

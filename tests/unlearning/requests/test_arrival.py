@@ -158,7 +158,9 @@ def continued():
 def imported():
     run = trained()
     parts = run.topology, run.data, run.model, run.state.params
-    return dfl.TrainedRun.from_states(*parts).train(ROUNDS)
+    return dfl.TrainedRun.from_states(
+        *parts, config=dfl.SimulationConfig.plain()
+    ).train(ROUNDS)
 
 
 CRASH = dfl.FaultPlan(models=(dfl.ScheduledChurn(events=((3, 0, "leave"),)),))

@@ -32,7 +32,7 @@ def run(request):
         request.param,
         blobs(SIZES, dtype=np.float64),
         models.build("mlp", input_shape=(6,), num_classes=3, hidden=(5,)),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=4,
             local=LocalSteps(batch_size=10, learning_rate=0.1, momentum=0.5),
             evaluate_every=0,

@@ -44,7 +44,7 @@ def with_a_rare_class(**options):
 def with_departures(data, *events):
     """Train on a path, where no message of the owner reaches ``FAR`` in two rounds."""
     churn = dfl.ScheduledChurn(events=events or ((2, 5, "leave"), (2, FAR, "leave")))
-    config = dfl.SimulationConfig(rounds=8, faults=dfl.FaultPlan(models=(churn,)))
+    config = dfl.SimulationConfig.plain(rounds=8, faults=dfl.FaultPlan(models=(churn,)))
     return dfl.simulate(nx.path_graph(len(SIZES)), data, "logistic", config)
 
 
@@ -152,7 +152,7 @@ def test_a_rate_that_earlier_rows_chose_conditions_the_next_rescaling(monkeypatc
     data = table_of(factor=30, regression=True)
     run = served(dfl.simulate("ring", data, "linear", rounds=6), (PEER, "retrain"))
     monkeypatch.setattr(
-        table_statistics, "converging", lambda *_, **__: dfl.SimulationConfig()
+        table_statistics, "converging", lambda *_, **__: dfl.SimulationConfig.plain()
     )  # as if the present rows all gave one rate, which is not the run's
     claim = unlearn(run, ForgetRequest.whole_peer(2), "retrain").certificate
     assert claim.condition_names == (RATE,)

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.failures.fault_models import MessageLoss
 @pytest.mark.parametrize("faults", [(), (MessageLoss(p=0.1),)])
 def test_private_recovery_rounds_enter_the_ledger(faults):
     plan = FaultPlan(models=faults)
-    config = SimulationConfig(rounds=5, trainer=DpGossip(rate=0.5), faults=plan)
+    config = SimulationConfig.plain(rounds=5, trainer=DpGossip(rate=0.5), faults=plan)
     run = simulate(
         "ring", PeerData.load("gaussian-classes", peers=4), "logistic", config
     )

@@ -55,7 +55,9 @@ def run():
     pair = torch.rand(24, 1, 4, 4, generator=draws), torch.arange(24) % 3
     data = PeerData.from_tensors([pair], test=pair)
     model = FlatModel.from_module(MODULE, "cross-entropy", start="fresh")
-    return simulate("single", data, model, SimulationConfig(rounds=3, dtype="float64"))
+    return simulate(
+        "single", data, model, SimulationConfig.plain(rounds=3, dtype="float64")
+    )
 
 
 def unlearned(method, run, **changes):

@@ -40,7 +40,9 @@ from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcome
 
 LOG = logging.getLogger(__name__)
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)
+CONFIG = SimulationConfig.plain(
+    rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2
+)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 PLACE = "outcomes/r0"
 PROTOCOLS = {

@@ -27,7 +27,9 @@ from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=9, local=LocalSteps(batch_size=5), evaluate_every=2)
+CONFIG = SimulationConfig.plain(
+    rounds=9, local=LocalSteps(batch_size=5), evaluate_every=2
+)
 OFTEN = ExecutionConfig(checkpoint_every=2)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 MORE = ForgetRequest.samples(peer=2, indices=[3])
@@ -147,7 +149,7 @@ def test_a_replay_on_other_data_leaves_the_run_finished(tmp_path):
 def test_later_rounds_are_replayed_with_their_faults_and_noise(
     tmp_path, settings, protocol
 ):
-    config = SimulationConfig(rounds=9, **settings)
+    config = SimulationConfig.plain(rounds=9, **settings)
     run = simulate("ring", DATA, "logistic", config, folder=tmp_path)
     run = commit_outcome(unlearn(run, REQUEST, protocol)).train(4)
     lose(run)

@@ -44,7 +44,9 @@ from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requ
 pytestmark = pytest.mark.long
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)
+CONFIG = SimulationConfig.plain(
+    rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2
+)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 LATER = ForgetRequest.samples(peer=2, indices=[3])
 ATTEMPT = "outcomes/r0.newton-fisher"
@@ -513,7 +515,7 @@ def test_folders_written_with_other_instructions_work(tmp_path):
 
 
 def test_small_secure_noise_is_not_drawn_again_as_if_it_were_rounding(tmp_path):
-    run = trained(tmp_path / "run", SimulationConfig(rounds=6, dtype="float64"))
+    run = trained(tmp_path / "run", SimulationConfig.plain(rounds=6, dtype="float64"))
     protocol = NewtonFisher(noise_mode="secure", epsilon=1000)
     run = commit_outcome(unlearn(run, REQUEST, protocol))
     with elsewhere(), pytest.raises(ReplayDivergedError, match="drew secure noise"):

@@ -140,7 +140,9 @@ def test_a_rewind_finds_the_checkpoints_that_a_commit_has_kept(tmp_path):
 
 
 def test_a_cosine_schedule_replays_across_requests_and_training(tmp_path):
-    config = dfl.SimulationConfig(rounds=12, local=dfl.LocalSteps(lr_schedule="cosine"))
+    config = dfl.SimulationConfig.plain(
+        rounds=12, local=dfl.LocalSteps(lr_schedule="cosine")
+    )
     run = dfl.simulate("path", DATA, "logistic", config, folder=tmp_path / "run")
     run = served(run, FIRST, "negation").train(3)
     assert replays(served(run, SECOND, "short-retrain"), tmp_path)
@@ -155,7 +157,7 @@ def test_a_join_after_a_departure_replays(protocol, tmp_path):
 
 
 def test_a_commit_that_keeps_the_parameters_still_drops_the_momentum(tmp_path):
-    config = dfl.SimulationConfig(rounds=6, local=dfl.LocalSteps(momentum=0.5))
+    config = dfl.SimulationConfig.plain(rounds=6, local=dfl.LocalSteps(momentum=0.5))
     run = dfl.simulate("path", DATA, "logistic", config, folder=tmp_path / "run")
     outcome = dfl.unlearn(run, FIRST, dfl.AtPeer(method="fine-tune", reentry="pinned"))
     assert outcome.state.params.equal(run.state.params)
@@ -193,7 +195,9 @@ def test_an_error_names_a_request_that_the_folder_does_not_hold(tmp_path):
 
 def test_an_error_names_imported_models(tmp_path):
     run = replace(trained(tmp_path), folder=None)
-    run = dfl.TrainedRun.from_states("path", DATA, "logistic", run.state.params)
+    run = dfl.TrainedRun.from_states(
+        "path", DATA, "logistic", run.state.params, config=dfl.SimulationConfig.plain()
+    )
     with pytest.raises(RefusedError, match="got imported models"):
         replays(run, tmp_path)
     with pytest.raises(ReplayDivergedError, match="began with imported models"):

@@ -17,7 +17,9 @@ from dfl_unlearn.cli import app
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
-CONFIG = SimulationConfig(rounds=4, trainer=DpGossip(noise_multiplier=20.0, rate=0.2))
+CONFIG = SimulationConfig.plain(
+    rounds=4, trainer=DpGossip(noise_multiplier=20.0, rate=0.2)
+)
 FIRST, OTHER = ForgetRequest.samples(0, [1]), ForgetRequest.samples(2, [3])
 
 

@@ -125,7 +125,7 @@ def one_peer(x, y, model, *, rounds=12, every=1, bound=1.0, dtype="float64", **l
         Topology.single(),
         data,
         model,
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=rounds,
             local=LocalSteps(**local),
             evaluate_every=0,

@@ -26,7 +26,7 @@ DATA = dfl.PeerData.from_tensors([(X, Y)], test=(X, Y), num_classes=3, norm_boun
 GONE = [1, 4, 17]
 REQUEST = dfl.ForgetRequest.samples(0, GONE)
 LOCAL = dfl.LocalSteps(batch_size=None, learning_rate=RATE, weight_decay=DECAY)
-RECIPE = dfl.SimulationConfig(rounds=STEPS, dtype="float64", local=LOCAL)
+RECIPE = dfl.SimulationConfig.plain(rounds=STEPS, dtype="float64", local=LOCAL)
 METHOD = dfl.R2d(steps=REWOUND, start="proximal", epsilon=None)
 NOISED = dfl.AtPeer(method=replace(METHOD, epsilon=1.0))
 

@@ -67,7 +67,7 @@ def trained(
         init_std=20.0,
         slope_cap=CAP,
     )
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=8,
         dtype=dtype,
         evaluate_every=0,

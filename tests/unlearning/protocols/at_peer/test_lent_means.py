@@ -30,7 +30,7 @@ def peers(sizes=CLASS_SIZES):
 
 
 def trained(topology="path", sizes=CLASS_SIZES, folder=None, **settings):
-    config = dfl.SimulationConfig(rounds=3, **settings)
+    config = dfl.SimulationConfig.plain(rounds=3, **settings)
     return dfl.simulate(topology, peers(sizes), "mlp", config, folder=folder)
 
 

@@ -216,7 +216,7 @@ def test_experiment_files_and_the_command_line_take_a_name(tmp_path, capsys):
         "topology": {"use": "path", "n": 3},
         "data": {"use": "digits"},
         "model": {"use": "logistic"},
-        "training": {"rounds": 4},
+        "training": {"converge": False, "rounds": 4},
         "forget": [{"kind": "class", "class_id": 1}],
         "unlearning": [{"use": "salun"}],
     }

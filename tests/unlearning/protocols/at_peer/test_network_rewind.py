@@ -62,7 +62,7 @@ def log_cosh_run(seed, form="cta"):
     """The worked network: 4 peers on a ring, 20 rows each, 30 full-batch rounds."""
     peers = instance(seed, shift=0.3)
     pairs = [(torch.from_numpy(x), torch.from_numpy(y)) for x, y in peers]
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=T,
         trainer=DSgd(form=form),
         local=LocalSteps(batch_size=None, learning_rate=RATE),
@@ -90,7 +90,7 @@ def linear_run(form="atc", *, sizes=(20, 24, 18, 22), **changes):
     data = PeerData.from_tensors(pairs, test=pairs[0], num_classes=3, norm_bound=1.0)
     local = {"batch_size": None, "learning_rate": 0.3, "steps": 1}
     local |= changes.pop("local", {})
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=10,
         trainer=changes.pop("trainer", DSgd(form=form)),
         local=LocalSteps(**local),
@@ -468,7 +468,7 @@ def test_private_training_is_not_replayed():
     from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 
     trainer = DpGossip(clip_norm=1.0, noise_multiplier=1.0, rate=0.2)
-    config = SimulationConfig(rounds=3, trainer=trainer, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=3, trainer=trainer, evaluate_every=0)
     run = simulate("ring", blobs([20, 20, 20, 20]), "logistic", config)
     with pytest.raises(UnsupportedRequestError, match="privately"):
         unlearn(run, REQUEST, rewind())
@@ -506,7 +506,7 @@ def other_run(model, rounds=10, dtype="float64", rate=0.3, peers=3, **local):
         (unit[data.rows(i)], data.store.labels[data.rows(i)]) for i in range(peers)
     ]
     data = PeerData.from_tensors(pairs, test=pairs[0], num_classes=3, norm_bound=1.0)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         local=LocalSteps(batch_size=None, learning_rate=rate, **local),
         dtype=dtype,

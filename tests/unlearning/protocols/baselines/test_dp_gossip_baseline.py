@@ -34,7 +34,7 @@ TRAINER = DpGossip(rate=0.1, noise_multiplier=4.0, clip_norm=0.5)
 
 
 def train(trainer=TRAINER, data=DATA, rounds=20, **fields):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds, trainer=trainer, evaluate_every=0, **fields
     )
     return simulate("ring", data, "logistic", config)
@@ -150,7 +150,7 @@ def test_what_group_privacy_does_not_cover_is_refused(run, broken, match):
 
 
 def plain():
-    config = SimulationConfig(rounds=2, local=LocalSteps(clip_norm=1.0))
+    config = SimulationConfig.plain(rounds=2, local=LocalSteps(clip_norm=1.0))
     return simulate("ring", DATA, "logistic", config)
 
 
@@ -192,7 +192,7 @@ def test_a_stored_run_keeps_its_claim(tmp_path):
     from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     data = PeerData.load("gaussian-classes", peers=4, seed=0)
-    config = SimulationConfig(rounds=5, trainer=TRAINER, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=5, trainer=TRAINER, evaluate_every=0)
     simulate("ring", data, "logistic", config, folder=tmp_path / "a")
     run = load_run(tmp_path / "a")
     outcome = unlearn(run, samples(0, 4), "dp-gossip", folder=run.folder)

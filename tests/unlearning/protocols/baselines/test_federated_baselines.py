@@ -17,7 +17,7 @@ from dfl_unlearn.unlearning.protocols.baselines.projected_ascent import Projecte
 
 SIZES, ALL, OTHERS = [5, 20, 12, 9], [0, 1, 2, 3], [0, 1, 3]
 GOES = ForgetRequest.whole_peer(2)
-FEDAVG = SimulationConfig(
+FEDAVG = SimulationConfig.plain(
     rounds=5,
     local=LocalSteps(steps=4, batch_size=None, learning_rate=0.1),
     peer_weighting="updates",

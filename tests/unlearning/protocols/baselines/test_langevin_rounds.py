@@ -24,7 +24,7 @@ def pulled(sizes, rounds, target=1e6):
     peers = [(np.zeros((n, 1)), np.full(n, 0.5)) for n in sizes]
     peers[0][0][0], peers[0][1][0] = 1.0, target
     data = PeerData.from_tensors(peers, test=peers[-1], norm_bound=1.0)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=rounds,
         trainer=DpGossip(noise_multiplier=100.0, rate=1.0),
         dtype="float64",

@@ -36,7 +36,7 @@ from dfl_unlearn.unlearning.protocols.baselines.fed_quit import teacher
 
 SIZES, RATE = [5, 20, 12, 9, 7], 0.1
 GOES, OTHERS = ForgetRequest.whole_peer(2), [0, 1, 3, 4]
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=5,
     local=LocalSteps(batch_size=None, learning_rate=RATE),
     peer_weighting="updates",
@@ -272,7 +272,7 @@ def test_a_backdoor_returns_in_recovery_as_in_an_independent_simulation(network)
         peer=3,
     )
     local = LocalSteps(steps=8, learning_rate=0.1)
-    config = SimulationConfig(rounds=60, local=local, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=60, local=local, evaluate_every=0)
     run = simulate(network, data, "mlp", config)
     for protocol, at_once, later, accuracy in BANDS:
         protocol = replace(protocol, recovery_rounds=10)

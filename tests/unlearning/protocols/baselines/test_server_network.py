@@ -53,7 +53,7 @@ def test_models_are_those_of_flowers_fedavg(sizes, weighting, equal):
 
     data, local = blobs(sizes), LocalSteps(steps=3, batch_size=None, learning_rate=0.1)
     model = mlp(tuple(data.store.inputs.shape[1:]), data.num_classes, hidden=(5,))
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=100 if weighting == "updates" else 5,
         local=local,
         dtype="float64",

@@ -11,7 +11,7 @@ def config(rounds, rate):
         warmup=rounds // 3,
         lr_steps=((rounds // 2, 0.5),),
     )
-    return dfl.SimulationConfig(rounds=rounds, local=local, seed=4)
+    return dfl.SimulationConfig.plain(rounds=rounds, local=local, seed=4)
 
 
 def test_it_equals_retraining_of_a_short_run_and_is_not_the_reference():

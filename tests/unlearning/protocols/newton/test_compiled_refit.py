@@ -29,7 +29,7 @@ def trained(kind, kernel="compiled"):
     model = nn.Sequential(*body, nn.Linear(16, 1 if kind == "regression" else 3))
     if kind == "l2":
         model = dfl.FlatModel.from_module(model, "cross-entropy", l2=0.3)
-    config = dfl.SimulationConfig(rounds=3, kernel=kernel)
+    config = dfl.SimulationConfig.plain(rounds=3, kernel=kernel)
     return dfl.simulate("path", data, model, config)
 
 

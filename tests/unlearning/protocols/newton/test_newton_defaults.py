@@ -39,7 +39,9 @@ TRIGGER = Trigger(size=2)
 
 
 def training(rounds, **local):
-    return SimulationConfig(rounds=rounds, local=LocalSteps(**local), evaluate_every=0)
+    return SimulationConfig.plain(
+        rounds=rounds, local=LocalSteps(**local), evaluate_every=0
+    )
 
 
 def digits():

@@ -484,7 +484,11 @@ def test_further_training_voids_the_statistics(record, tmp_path):
 def test_states_from_elsewhere_are_served():
     run = trained("ridge-head")
     brought = TrainedRun.from_states(
-        run.topology, run.data, run.model, torch.ones_like(run.state.params)
+        run.topology,
+        run.data,
+        run.model,
+        torch.ones_like(run.state.params),
+        config=SimulationConfig.plain(),
     )
     assert unlearn(brought, SAMPLES, NAME).state.params.equal(
         retrained(brought, SAMPLES)
@@ -554,4 +558,4 @@ def test_what_cannot_be_stored_is_refused_before_training():
         (twice, "called twice"),
     ):
         with pytest.raises(UnsupportedModelError, match=f"{got}.*newton-fisher"):
-            simulate("ring", peers(), model, SimulationConfig(record=STORED))
+            simulate("ring", peers(), model, SimulationConfig.plain(record=STORED))

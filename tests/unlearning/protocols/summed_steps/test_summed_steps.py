@@ -43,7 +43,9 @@ COSTS = {
 }
 SIZES = [70, 31, 95, 44]
 REQUEST = ForgetRequest.samples(2, [0, 7, 94])
-CONFIG = SimulationConfig(rounds=2, local=LocalSteps(batch_size=16), evaluate_every=0)
+CONFIG = SimulationConfig.plain(
+    rounds=2, local=LocalSteps(batch_size=16), evaluate_every=0
+)
 
 
 def images(changed=(), shape=(1, 16, 16)):

@@ -102,7 +102,7 @@ def test_the_solver_equals_the_loop(norm, flip, monkeypatch):
     parts = list(zip(inputs.split(SIZES), labels.split(SIZES), strict=True))
     model = dfl.FlatModel.from_module(module, "cross-entropy", l2=L2)
     local = dfl.LocalSteps(batch_size=None, flip=flip)
-    config = dfl.SimulationConfig(rounds=2, dtype="float64", local=local)
+    config = dfl.SimulationConfig.plain(rounds=2, dtype="float64", local=local)
     run = dfl.simulate(
         "path", dfl.PeerData.from_tensors(parts, test=parts[0]), model, config
     )
