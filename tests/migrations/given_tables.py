@@ -49,7 +49,7 @@ def listed_digits(shift=0):
 
 
 def label_as_header(shift=0):
-    rows = (f"{k + shift}.5,{'spam' if k % 2 else 'ham'}" for k in range(40))
+    rows = (f"{7 * k % 23 + shift}.5,{'spam' if k % 2 else 'ham'}" for k in range(40))
     Path("mail.csv").write_text("length,spam\n" + ",\n".join(rows) + ",\n")
     return dfl.PeerData.from_table("mail.csv", "spam", peers=3)
 

@@ -8,6 +8,7 @@ import pytest
 from given_tables import RUNS, listed_digits
 
 import dfl_unlearn as dfl
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import StoreCorruptError
 
 CASES = {f"{x}-{build.__name__}": build for x in RUNS for build in RUNS[x]}
@@ -36,11 +37,13 @@ def test_it_trains_further_and_is_erased_in_its_folder_and_in_a_copy(name):
     dfl.load_run(name, data=given).save("copy")
     for folder in (name, "copy"):
         run = dfl.resume(folder, rounds=3, data=given)
-        outcome = dfl.unlearn(run, dfl.ForgetRequest.samples(1, [0]), "retrain")
+        outcome = dfl.unlearn(
+            run, dfl.ForgetRequest.samples(Position(1), [0]), "retrain"
+        )
         dfl.commit_outcome(outcome).erase()
         opened = dfl.load_run(folder, data=given)
         assert opened.state.params.equal(outcome.state.params)
-        assert opened.data.local(0).inputs.equal(run.data.local(0).inputs)
+        assert opened.data.store.inputs[:2].equal(run.data.store.inputs[:2])
         assert json.loads(Path(folder, "manifest.json").read_text())["format"] == 10
 
 

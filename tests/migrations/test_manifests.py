@@ -17,6 +17,7 @@ OLD = {
     "info": {},
     "forgotten": [],
 }
+SCALED = {"source": "test", "columns": {"x": [3.0, 2.0]}}
 TABLE = {"dataset": "table", "partition": "iid"}
 
 
@@ -53,9 +54,9 @@ def test_an_interrupted_commit_is_upgraded_too():
     ("entries", "stated", "rules"),
     [
         ({}, {}, ["guessed-types", "unchecked-cells"]),
-        ({"statistics": {}}, {}, ["unchecked-cells"]),
-        ({"statistics": {}}, {"legacy_cells": False}, []),
-        ({"statistics": {}, "records": True}, {}, []),
+        ({"statistics": SCALED}, {}, ["unchecked-cells"]),
+        ({"statistics": SCALED}, {"legacy_cells": False}, []),
+        ({"statistics": SCALED, "records": True}, {}, []),
         ({"records": True}, {"legacy": True}, ["guessed-types", "unchecked-cells"]),
     ],
 )
@@ -63,7 +64,8 @@ def test_a_table_keeps_the_reading_of_its_release(entries, stated, rules):
     recipe = TABLE | {"dataset_options": {"file": "t.csv", **stated}}
     data = upgraded("manifest.json", OLD | {"data": {"recipe": recipe, **entries}})
     options = data["data"]["defaults"] | data["data"]["recipe"]["dataset_options"]
-    assert (options.get("_rules", []), options["header"]) == (rules, "widest")
+    assert set(options["_rules"]) == {*rules, "row-number-features"}
+    assert options["header"] == "widest"
     assert not {"legacy", "legacy_cells"} & options.keys()
 
 
