@@ -63,7 +63,7 @@ def test_the_example_learns_and_forgets_without_a_socket(tmp_path, capsys, monke
     for name in ("connect", "connect_ex", "bind", "sendto"):
         monkeypatch.setattr(socket.socket, name, lambda *given: used.append(given))
     assert called("flower", DIGITS, "num-server-rounds=8", "--forget-peer", "3") == 0
-    assert "1 hop    peers 2, 4" in capsys.readouterr().out
+    assert "1 hop   peers 2, 4" in capsys.readouterr().out
     assert used == []
     folder = tmp_path / "runs" / "digits-app"
     view = AppView.open(folder)
