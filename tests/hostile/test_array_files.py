@@ -4,6 +4,7 @@ import io
 import json
 import os
 import struct
+import tracemalloc
 import zipfile
 import zlib
 
@@ -135,14 +136,18 @@ def test_an_object_array_is_refused_and_its_code_does_not_run(tmp_path):
     assert marker.exists()
 
 
-def test_a_header_that_claims_more_than_the_file_has_is_refused(tmp_path):
+def test_a_header_that_claims_more_than_the_file_has_takes_no_memory(tmp_path):
     path = tmp_path / "a.npy"
     path.write_bytes(header(shape=(10**11,)) + b"\0" * 8)
     bombs = [path, zipped(tmp_path / "a.npz", [("x.npy", path.read_bytes())])]
     bombs.append(tensors(tmp_path / "a.safetensors", {"x": entry(shape=(10**11,))}))
+    tracemalloc.start()
     for bomb in bombs:
         with pytest.raises(InputFileError, match="cannot be read as"):
             read_arrays(bomb)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 2**21
 
 
 def test_a_zip_bomb_is_refused_by_its_directory(tmp_path):

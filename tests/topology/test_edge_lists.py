@@ -173,6 +173,8 @@ REFUSED = {
     "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .*first word"),
     "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .*first word"),
     "an open quotation": ('"a,b\n' + "b,c\n" * 20, "quotation mark"),
+    "two stray quotes": ('"a,b\nb,c\nc,d\nd,e"\n', "line 1: .*quotation mark"),
+    "a word in a matrix": (",a,b\na,0,1\nb,one,0\n", "line 3: .*a number in each cell"),
     "bipartite": ("% bip unweighted\n1 1\n1 2\n", "one set of vertices"),
     "directed of konect": ("% asym unweighted\n1 2\n2 3\n", "directed graph .edge 1.2"),
     "directed of gephi": (

@@ -1,10 +1,13 @@
 """Loading of users' ``.npy``, ``.npz`` and ``.safetensors`` files, never of pickles."""
 
+import math
+import zipfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
+from numpy.lib import format as npy
 from numpy.typing import NDArray
 from safetensors.numpy import load_file
 
@@ -72,16 +75,21 @@ def read_arrays(
 def _load(path: Path, where: str, name: str, most: int) -> dict[str, NDArray[Any]]:
     kind, remedy = path.suffix.lower(), "(raise it with max_load_bytes)"
     with open_regular_file(path, where) as file:
-        check_size(path.stat().st_size, where, max_bytes=most, remedy=remedy)
+        size = path.stat().st_size
+        check_size(size, where, max_bytes=most, remedy=remedy)
         try:
             if kind == ".safetensors":
                 return load_file(path)
             if kind == ".npy":
-                return {name: np.lib.format.read_array(file, allow_pickle=False)}
-            with np.lib.npyio.NpzFile(file, allow_pickle=False) as archive:
-                size = sum(member.file_size for member in archive.zip.infolist())
+                return {name: _read_npy(file, size)}
+            with zipfile.ZipFile(file) as archive:
+                members = archive.infolist()
+                size = sum(member.file_size for member in members)
                 check_size(size, f"{where}, unpacked,", max_bytes=most, remedy=remedy)
-                return {key: archive[key].view() for key in archive}  # arrays only
+                return {
+                    x.filename.removesuffix(".npy"): _read_npy(archive.open(x), size)
+                    for x in members
+                }
         except InputTooLargeError:
             raise
         except Exception as error:  # the three parsers have many kinds of exception
@@ -90,3 +98,14 @@ def _load(path: Path, where: str, name: str, most: int) -> dict[str, NDArray[Any
                 f"{where}: cannot be read as {kind} ({reason}); save it again, with "
                 "plain numbers, and any texts as array.astype(str)"
             ) from error
+
+
+def _read_npy(file: IO[bytes], size: int) -> NDArray[Any]:
+    """Read one array, unless its header asks for more memory than ``size`` bytes."""
+    is_short = npy.read_magic(file) == (1, 0)
+    read_header = npy.read_array_header_1_0 if is_short else npy.read_array_header_2_0
+    shape, _, dtype = read_header(file)
+    if not dtype.hasobject and math.prod(map(abs, shape)) * dtype.itemsize > size:
+        raise ValueError(f"too few bytes for the shape {shape}")
+    file.seek(0)
+    return npy.read_array(file, allow_pickle=False)

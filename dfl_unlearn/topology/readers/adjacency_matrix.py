@@ -123,6 +123,9 @@ def try_parse_matrix(table: TextTable) -> EdgeArrays | None:
     if table.separator is not None:
         values[(cells == "") & (diagonal | values[~diagonal].all())] = 0.0
     if np.isnan(values).any():
+        if len(cells) < width and not top[0]:  # only a matrix has an empty corner
+            is_wrong = np.r_[False, np.isnan(values).any(axis=1)]
+            table.refuse(is_wrong, "a row of a matrix", "write a number in each cell")
         return None
     # A few rows of whole numbers may be an edge list too.
     is_symmetric = np.array_equal(values, values.T)

@@ -170,6 +170,9 @@ def read_table(text: str, where: str) -> TextTable:
     errors = [word for word in words if re.match(_ERROR, word)]
     remedy = "it has a spreadsheet's error value, so correct that cell"
     table.refuse(table.rows_with(errors), "names and numbers", remedy)
+    swallowed = [word for word in words if word.count("\n") > 2]
+    remedy = "close each quotation mark on its line"
+    table.refuse(table.rows_with(swallowed), "a single line", remedy)
     names = set(words) - {"#", "%", "//"}
     for comment in table.comments:
         first, *others = comment.split(separator)
