@@ -1,6 +1,6 @@
 """Empirical privacy audits of certificates, with negative controls.
 
-    python experiments/audit_grid.py                    # 72 configurations, hours
+    python experiments/audit_grid.py                    # 48 configurations, hours
     python experiments/audit_grid.py --preset quick     # 2 small ones, seconds
     python experiments/audit_grid.py replicas=400 'protocols=["langevin"]'
 
@@ -10,8 +10,8 @@ releases fit the distinguisher and half evaluate it. A row is ``consistent`` onl
 both negative controls (no correction; no noise) were refuted at the same epsilon, and
 the measured L2 distance and noise agree with the certificate. Noise is checked once per
 topology and protocol, since epsilon only rescales it. The models are convex, in
-float64: logistic regression on the data of test oracle L6 (ridge regression on R4 for
-the stacked target), extended to other numbers of peers. Peer 1 unlearns three samples.
+float64: logistic regression on the data of test oracle L6, extended to other numbers of
+peers. Peer 1 unlearns three samples.
 
 A verdict compares ``mu_lower`` with the Gaussian-DP parameter ``mu``. Where the
 certificate implies no mu, that cell is empty and the verdict compares ``epsilon_lower``
@@ -77,34 +77,26 @@ NETWORKS = {
     "torus9": 9,
     "petersen10": 10,
 }
-OWN: dict[str, Any] = {
-    "noise_placement": "independent",
-    "influence_weights": "uniform",
-    "residual_cap": 1.0,
-    "recovery_rounds": 0,
-}
 PROTOCOLS: dict[str, UnlearningProtocol] = {
     "newton model": NewtonFisher(),
-    "newton own": NewtonFisher(**OWN),
     "newton correction": NewtonFisher(
         noise_placement="broadcast_correction",
-        influence_weights="uniform",
         scope="release",
         residual_cap=1.0,
         recovery_rounds=0,
     ),
-    "newton stack": NewtonFisher(
-        target="dsgd_fixed_point",
-        curvature="linearized_gossip",
-        noise_placement="independent",
-        recovery_rounds=0,
-    ),
-    "token": RrDu(hops=8, residual_cap=2.0, natural_visit="relay"),
     "fine-tune": FineTune(epsilon=1.0, rounds=15, residual_cap=1.0),
     "one-shot": OneShotNewton(),
     "one-shot solver": OneShotNewton(residual_cap=1e-4),  # a single step exceeds it
 }
-TWICE = ("newton model", "newton own", "newton correction")
+FIRST_EPSILONS = {
+    "newton model": (0, 2),
+    "newton correction": (2, 0),
+    "fine-tune": (1,),
+    "one-shot": (2,),
+    "one-shot solver": (3,),
+}
+"""Indices into ``EPSILONS`` on the first topology; each later one takes the next."""
 DEFAULTS: dict[str, UnlearningProtocol] = {
     "rr-du": RrDu(),
     "noisy-fine-tune": NoisyFineTune(),
@@ -168,10 +160,10 @@ def main(arguments: list[str] | None = None) -> None:
 def configurations(settings: Settings) -> list[tuple[str, str, float]]:
     """Return (topology, protocol, epsilon) of each row; 1 is the default epsilon."""
     varied = [
-        (network, name, EPSILONS[(i + j + step) % len(EPSILONS)])
+        (network, name, EPSILONS[(i + first) % len(EPSILONS)])
         for i, network in enumerate(settings.networks)
-        for j, name in enumerate(PROTOCOLS)
-        for step in ((0, 2) if name in TWICE else (0,))
+        for name in PROTOCOLS
+        for first in FIRST_EPSILONS[name]
     ]
     defaults = [(one, name, 1.0) for one in settings.networks[:1] for name in DEFAULTS]
     chosen = [case for case in varied + defaults if case[1] in settings.protocols]
@@ -253,7 +245,7 @@ def controls(result: AuditResult) -> dict[str, Any]:
 
 def trained(settings: Settings, network: str, name: str) -> TrainedRun:
     """Return the run that the audit of a case repeats."""
-    n, protocol, stacked = NETWORKS[network], CASES[name], name == "newton stack"
+    n, protocol = NETWORKS[network], CASES[name]
     topology = (
         Topology.from_graph(nx.petersen_graph(), name="petersen")
         if network.startswith("petersen")
@@ -268,7 +260,7 @@ def trained(settings: Settings, network: str, name: str) -> TrainedRun:
         evaluate_every=0,
         record=RecordPlan(parts=frozenset({"training_residual"})),
     )
-    data = r4_rows(n) if stacked else l6_rows(n)
+    data = l6_rows(n)
     if name in DEFAULTS:  # public, as the bounds of Langevin rounds and R2D require
         data = replace(data, norm_bound=1.0)
     if support_of(protocol).needs_private:
@@ -277,7 +269,7 @@ def trained(settings: Settings, network: str, name: str) -> TrainedRun:
     elif isinstance(protocol, AtPeer):
         config = replace(config, record=RecordPlan())  # with checkpoints
     model = models.build(
-        "linear" if stacked else "logistic",
+        "logistic",
         input_shape=tuple(data.store.inputs.shape[1:]),
         num_classes=data.num_classes,
         l2=0.1,
@@ -293,13 +285,6 @@ def l6_rows(peers: int) -> PeerData:
     x /= np.maximum(1.0, np.linalg.norm(x, axis=2, keepdims=True))
     y = np.sin(i + 2 * j)[..., 0] + x[..., 0] > 0
     return peer_data(x, y.astype(np.int64), 2)
-
-
-def r4_rows(peers: int) -> PeerData:
-    """Return regression oracle R4 extended to ``peers``: 6 samples of 2 features."""
-    i, j = np.meshgrid(np.arange(peers), np.arange(6), indexing="ij")
-    x = np.stack([np.cos(i + 2 * j), np.sin(2 * i - j)], axis=2)
-    return peer_data(x, np.cos(i * j).astype(np.float64), 0)
 
 
 def peer_data(x: np.ndarray, y: np.ndarray, classes: int) -> PeerData:

@@ -253,8 +253,7 @@ class Instance:
 
 
 NEWTON = partial(NewtonFisher, recovery_rounds=0)
-LOCAL_MODELS = partial(NEWTON, influence_weights="uniform", residual_cap=0.334)
-WALK = partial(RrDu, hops=1, relearning="plain", natural_visit="relay")
+LOCAL_MODELS = partial(NEWTON, residual_cap=0.334)
 HUBER = {"width": 2, "init_std": 1e6, "slope_cap": 0.05}
 REWIND = AtPeer(method=R2d(steps=1))
 SOLVED = "the solver stops below delta times the certified gradient norm"
@@ -277,44 +276,12 @@ ROWS = (
     ),
     Instance(
         protocol="newton-fisher",
-        variant="requester alone",
-        derivation="D7",
-        case=calibrated(
-            constant_gradients,
-            NEWTON(scope="view_joint", curvature="local", residual_cap=0.501),
-        ),
-    ),
-    Instance(
-        protocol="newton-fisher",
-        variant="independent noise",
-        derivation="D8",
-        case=calibrated(
-            constant_gradients, LOCAL_MODELS(noise_placement="independent")
-        ),
-    ),
-    Instance(
-        protocol="newton-fisher",
         variant="noised correction",
         derivation="D8",
         case=calibrated(
             constant_gradients,
             LOCAL_MODELS(noise_placement="broadcast_correction", scope="release"),
         ),
-    ),
-    Instance(
-        protocol="newton-fisher",
-        variant="fixed point",
-        derivation="D9",
-        case=calibrated(
-            opposite_labels,
-            NEWTON(
-                target="dsgd_fixed_point",
-                curvature="linearized_gossip",
-                noise_placement="independent",
-                residual_cap=2.97e-5,
-            ),
-        ),
-        request=FIRST_CLASS,
     ),
     Instance(
         protocol="one-shot-newton",
@@ -332,37 +299,6 @@ ROWS = (
         protocol="rr-du",
         derivation="D14",
         case=calibrated(opposite_minimizers, RrDu(hops=1)),
-    ),
-    Instance(
-        protocol="rr-du",
-        variant="verified distance",
-        derivation="D5",
-        case=calibrated(constant_gradients, WALK(residual_cap=1.001)),
-    ),
-    Instance(
-        protocol="rr-du",
-        variant="worst-case distance",
-        derivation="D5",
-        case=calibrated(opposite_labels, WALK(public_radius=None)),
-        request=ForgetRequest.samples(peer=0, indices=[19], request_id="r0"),
-        note=HALF,
-    ),
-    Instance(
-        protocol="rr-du",
-        variant="noisy visits",
-        derivation="D14",
-        case=calibrated(
-            constant_gradients,
-            WALK(
-                hops=2,
-                restart_probability=1.0,
-                alignment="lightweight",
-                clip_norm=1.0,
-                learning_rate=2.0,
-                residual_cap=1.001,
-                public_radius=None,
-            ),
-        ),
     ),
     Instance(
         protocol="noisy-fine-tune",

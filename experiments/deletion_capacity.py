@@ -14,10 +14,7 @@ continues until the run's ledger or the protocol rejects a request:
   deleted earlier and spends their budget;
 - ``fine-tune``: descent-to-delete (full batches, constant learning rate, form cta).
   Each deletion starts from the previous noisy release. If ``descent_rounds`` is too
-  small for that noise, the second deletion raises ``ResidualExceedsCapError``;
-- ``rr-du``: a token's random walk from a noisy initialization (``certify="retrain"``).
-  It needs the training record, which is not carried over after a deletion, so it
-  supports one deletion.
+  small for that noise, the second deletion raises ``ResidualExceedsCapError``.
 
 All are calibrated to a fixed epsilon per release. The releases that depend on one
 sample are Gaussian mechanisms of equal scale, so K of them compose to one with

@@ -56,7 +56,6 @@ class Settings:
         delta: Delta of both releases and budgets.
         cap: Public bound on the distance to the exact target (newton-fisher,
             fine-tune).
-        walk_cap: Public bound on the initial distance for rr-du.
         descent_rounds: Rounds of fine-tuning per deletion, at ``descent_rate``.
         dp_rounds: Rounds of private training, with sampling rate ``dp_share``, clipping
             norm ``dp_clip`` and learning rate ``dp_rate``.
@@ -78,7 +77,6 @@ class Settings:
     budgets: tuple[float, ...] = (1.0, 2.0)
     delta: float = 1e-5
     cap: float = 1e-3
-    walk_cap: float = 3.0
     descent_rounds: int = 350
     descent_rate: float = 0.05
     dp_rounds: int = 150
@@ -203,7 +201,6 @@ def protocols_of(
                 rounds=settings.descent_rounds, residual_cap=settings.cap, **claim
             ),
         ),
-        "rr-du": (plain, RrDu(residual_cap=settings.walk_cap, **claim)),
     }
 
 

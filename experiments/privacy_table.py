@@ -20,8 +20,7 @@ GUESSING = 0.1
 TERMS = {
     "newton-fisher joint": "the public bound on the distance to the exact minimizer",
     "newton-fisher release": "the public bound on the distance to the exact minimizer",
-    "newton-fisher view": "the public bound, which here must cover what is known "
-    "without communication: the recorded residual divided by l2",
+    "newton-fisher view": "the public bound on the distance to the exact minimizer",
     "rr-du": "the diameter of the public ball that contains every initialization, "
     "which the walk must make up for by training",
     "at-peer.r2d.rewind_network": "the forget set's effect on the checkpoint, reduced "

@@ -88,7 +88,6 @@ class Settings:
     peer: int = 3
     forgotten: int = 1
     newton_cap: float = 1e-3
-    view_cap: float = 0.1
     rewind: float = 0.9
     descent_rounds: int = 300
     descent_cap: float = 0.01
@@ -146,8 +145,6 @@ def sweeps_of(settings: Settings) -> dict[str, Sweep]:
     """Return every sweep by its name."""
     delta = settings.delta
     newton = {"use": "newton-fisher", "delta": delta}
-    private = {"use": "newton-fisher", "delta": delta, "scope": "view"}
-    private |= {"curvature": "local"}
     rewind = {
         "use": "at-peer",
         "reentry": "rewind_network",
@@ -168,7 +165,7 @@ def sweeps_of(settings: Settings) -> dict[str, Sweep]:
             [
                 {**capped, "scope": "release"},
                 {**capped, "scope": "joint"},
-                {**private, "residual_cap": settings.view_cap},
+                {**capped, "scope": "view"},
                 {"use": "rr-du", "delta": delta},
                 rewind,
             ],
@@ -189,12 +186,8 @@ def sweeps_of(settings: Settings) -> dict[str, Sweep]:
         ),
         "caps": (
             training(settings, "atc"),
-            [{**capped, "epsilon": shown}, {**private, "epsilon": shown}],
-            {
-                "unlearning.0.residual_cap,unlearning.1.residual_cap": list(
-                    settings.caps
-                )
-            },
+            [{**capped, "epsilon": shown}],
+            {"unlearning.0.residual_cap": list(settings.caps)},
         ),
         "clips": (
             noisy_training(settings, noises[shown]),

@@ -1,4 +1,4 @@
-"""Effect of restarts, hops, topology and alignment on RR-DU.
+"""Effect of restarts, hops and topology on RR-DU.
 
     python experiments/walks.py                     # 8 peers, 3 seeds, about a minute
     python experiments/walks.py --preset quick      # one seed, seconds
@@ -33,6 +33,7 @@ from topology_formulas import expected_messages
 
 from dfl_unlearn import (
     ForgetRequest,
+    Lamri2026,
     PeerData,
     RrDu,
     SimulationConfig,
@@ -41,7 +42,6 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -63,7 +63,6 @@ class Settings:
     epsilon: float = 1.0
     hops: tuple[int, ...] = (50, 100, 200, 500, 1000, 2000)
     restarts: tuple[float, ...] = (0.03, 0.125, 0.5)
-    caps: tuple[float, ...] = (5.0, 10.0)
     convergence_hops: tuple[int, ...] = (100, 400, 1600, 6400)
     seeds: tuple[int, ...] = (0, 1, 2)
 
@@ -74,7 +73,6 @@ QUICK = Settings(
     rounds=40,
     hops=(50, 200),
     restarts=(0.125,),
-    caps=(),
     convergence_hops=(20,),
     seeds=(0,),
 )
@@ -88,9 +86,6 @@ def main(arguments: list[str] | None = None) -> None:
         for name in settings.topologies:
             for row in walks(settings, name, seed):
                 rows.append({"seed": seed, "topology": name, **row})
-                if row["status"] == "refused":
-                    print(f"seed {seed}  {name:15} {row['setting']:28} rejected")
-                    continue
                 print(
                     f"seed {seed}  {name:15} {row['setting']:28} {row['status']:11} "
                     f"accuracy {row['accuracy']:.4f} = {row['ratio']:.3f} x retrained, "
@@ -149,7 +144,7 @@ def convergence(settings: Settings, model: str, seed: int) -> Iterator[dict[str,
     if run.model.convex:
         least = objective.value(exact_minimizer(run, retained).theta)
     for hops in settings.convergence_hops:
-        published = replace(RrDu.preset("lamri2026"), hops=hops)
+        published = Lamri2026(hops=hops)
         # The rates for T noisy steps need a step size proportional to 1 / sqrt(T).
         shrunk = published.learning_rate * math.sqrt(PUBLISHED_HOPS / hops)
         protocols = {
@@ -174,39 +169,31 @@ def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
     run = trained(settings, name, "logistic", seed)
     request = ForgetRequest.samples(peer=settings.peer, fraction=settings.fraction)
     base = RrDu(epsilon=settings.epsilon)
-    tried = {"default": base}
+    tried: dict[str, RrDu | Lamri2026] = {"default": base}
     tried |= {f"{h} hops": replace(base, hops=h) for h in settings.hops}
     tried |= {
         f"restart {p:g}": replace(base, restart_probability=p)
         for p in settings.restarts
     }
-    tried |= {f"cap {c:g}": replace(base, residual_cap=c) for c in settings.caps}
-    tried |= {
-        "corrected": replace(base, alignment="corrected"),
-        "lightweight": replace(base, alignment="lightweight", clip_norm=1.0),
-        "relay": replace(base, natural_visit="relay"),
-        "noisy": replace(base, natural_visit="noisy"),
-        "no importance": replace(base, visit_correction="none"),
-        "published (lamri2026)": RrDu.preset("lamri2026"),
-    }
+    tried["published (lamri2026)"] = Lamri2026()
     retrained = unlearn(run, request, "retrain")
     reference = peer_scores(run.model, retrained.state.params, run.data).mean()
     run = planned(run, tried.values())
     for setting, protocol in tried.items():
         row = one(run, request, protocol, float(reference))
         if setting == "default":
-            row |= {"p_holders": p_holders(run, request, protocol)}
+            row |= {"p_holders": p_holders(run, request, base)}
         yield {"setting": setting, **row}
 
 
 def one(
-    run: TrainedRun, request: ForgetRequest, protocol: RrDu, reference: float
+    run: TrainedRun,
+    request: ForgetRequest,
+    protocol: RrDu | Lamri2026,
+    reference: float,
 ) -> dict[str, Any]:
     """Return the row of one walk."""
-    try:
-        outcome = unlearn(run, request, protocol)
-    except ResidualExceedsCapError:
-        return {"status": "refused"}
+    outcome = unlearn(run, request, protocol)
     accuracy = float(peer_scores(run.model, outcome.state.params[:1], run.data)[0])
     n, u = run.topology.n, outcome.request.requester
     restart = protocol.restart_probability or 1 / n

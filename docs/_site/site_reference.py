@@ -26,7 +26,6 @@ MODULES = {
         "unlearning.single_model.interface",
         "unlearning.single_model.optimizers",
         "unlearning.single_model.workspace",
-        "unlearning.protocols.rr_du.gradient_alignment",
     ),
     "evaluation": ("evaluation.audits.audit",),
     "reporting": (),

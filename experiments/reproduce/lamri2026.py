@@ -52,10 +52,12 @@ from settings import check_names, choose, folder_of
 
 from dfl_unlearn import (
     ForgetRequest,
+    Lamri2026,
     NewtonFisher,
     PeerData,
     RrDu,
     SimulationConfig,
+    Wu2026,
     load_topology,
     simulate,
     unlearn,
@@ -325,13 +327,13 @@ def tried(case: Case) -> dict[str, UnlearningProtocol]:
     settings = case.settings
     guarantee = {"epsilon": settings.epsilon, "delta": settings.delta}
     bounds = {"clip_norm": settings.clip_norm, "radius": settings.radius}
-    preset = replace(RrDu.preset("lamri2026"), **guarantee, **bounds)
+    preset = Lamri2026(**guarantee, **bounds)
     walks = {PRESET: preset, IN_GRADIENT: replace(preset, noise_enters="gradient")}
     found: dict[str, UnlearningProtocol] = {
         **walks,
-        "rr-du, no noise": replace(preset, visit_noise_std=0.0),
+        "rr-du, no noise": replace(preset, noise_constant=0.0),
         "rr-du, default": RrDu(**guarantee),
-        "newton-fisher, published": replace(NewtonFisher.preset("wu2026"), **guarantee),
+        "newton-fisher, published": Wu2026(**guarantee),
         "fine-tune": FineTune(rounds=settings.fine_tune_rounds),
     }
     factors = dict(case.factors)

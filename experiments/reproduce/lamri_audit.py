@@ -36,6 +36,7 @@ from torch import Tensor
 
 from dfl_unlearn import (
     ForgetRequest,
+    Lamri2026,
     LocalSteps,
     PeerData,
     RrDu,
@@ -47,7 +48,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import epsilon_lower_bound
 
-PROTOCOLS = {"lamri2026": RrDu.preset("lamri2026"), "rr-du, default": RrDu()}
+PROTOCOLS = {"lamri2026": Lamri2026(), "rr-du, default": RrDu()}
 DELTA = RrDu().delta
 REQUESTER, OBSERVER = 3, 0
 TRIGGER = Trigger(size=2)
@@ -132,7 +133,7 @@ def rows_of(scenario: Scenario) -> Iterator[dict[str, Any]]:
 
 
 def observed_models(
-    protocol: RrDu, run: TrainedRun, request: ForgetRequest
+    protocol: RrDu | Lamri2026, run: TrainedRun, request: ForgetRequest
 ) -> dict[str, Tensor]:
     """Return the first and the last model that the observer receives, ``(P,)``."""
     after_hop: dict[int, Tensor] = {}

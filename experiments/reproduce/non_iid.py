@@ -35,11 +35,12 @@ from settings import check_names, choose, folder_of
 
 from dfl_unlearn import (
     ForgetRequest,
-    NewtonFisher,
+    Lamri2026,
+    OwnModels,
     PeerData,
-    RrDu,
     TrainedRun,
     Trigger,
+    Wu2026,
     backdoored,
     converging,
     simulate,
@@ -49,14 +50,14 @@ from dfl_unlearn.errors import RefusedError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.unlearning.contracts import Outcome
 
-DIAGONAL = NewtonFisher.preset("wu2026")
+DIAGONAL = Wu2026()
 KRONECKER = replace(DIAGONAL, curvature="kfac", sparsify=None, damping=0.0)
 PROTOCOLS = {
-    "own-models": NewtonFisher.preset("own-models"),
+    "own-models": OwnModels(),
     "wu2026": DIAGONAL,
     "kfac, one step": KRONECKER,
     "kfac, two steps": replace(KRONECKER, newton_steps=2),
-    "lamri2026": RrDu.preset("lamri2026"),
+    "lamri2026": Lamri2026(),
 }
 TARGET = 0  # the backdoor's class
 

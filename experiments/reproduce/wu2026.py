@@ -46,8 +46,10 @@ from dfl_unlearn import (
     ForgetRequest,
     NewtonFisher,
     OneShotNewton,
+    OwnModels,
     PeerData,
     SimulationConfig,
+    Wu2026,
     load_topology,
     simulate,
     unlearn,
@@ -226,7 +228,7 @@ def tried(case: RemovalCase, kind: str) -> dict[str, UnlearningProtocol]:
     """Return the untuned methods; only sample requests use every public bound."""
     settings = case.settings
     guarantee = {"epsilon": settings.epsilon, "delta": settings.delta}
-    published = replace(NewtonFisher.preset("wu2026"), **guarantee)
+    published = Wu2026(**guarantee)
     found: dict[str, UnlearningProtocol] = {
         "published": published,
         "one-shot-newton": OneShotNewton(**guarantee),
@@ -245,15 +247,7 @@ def tried(case: RemovalCase, kind: str) -> dict[str, UnlearningProtocol]:
     if case.model == "logistic":
         # A provable version of the paper's noisy correction: exact curvature, prior
         # consensus and no recovery round. The guarantee covers each peer separately.
-        found["certified per peer"] = NewtonFisher(
-            **guarantee,
-            scope="release",
-            noise_placement="broadcast_correction",
-            influence_weights="uniform",
-            dissemination="flood",
-            recovery_rounds=0,
-            align_to=1e-4,
-        )
+        found["certified per peer"] = OwnModels(**guarantee, align_to=1e-4)
         caps = settings.caps if kind == "samples" else settings.caps[:1]
         for cap in caps:
             found[f"certified, cap {cap:g}"] = NewtonFisher(

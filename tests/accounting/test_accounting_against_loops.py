@@ -257,15 +257,6 @@ def test_a_ledger_composes_exactly_for_one_sample_and_for_a_group(tmp_path):
     assert_near(ledger.table()[0].remaining, 9 - epsilon)
 
 
-def test_a_walk_costs_what_d14_and_d15_say():
-    for order, start, start_std, shift, std in cases((1.5, 20), *[(0.2, 3)] * 4):
-        visit = {"visit_sensitivity": shift, "visit_noise": std}
-        walk = {"start_shift": start, "start_noise": start_std, "visits": 8, **visit}
-        square = (start / start_std) ** 2 + 7 * (shift / std) ** 2
-        assert_above(call(network_dp.walk_mu, **walk), mp.sqrt(square))
-        assert_above(call(network_dp.walk_rdp, [order], **walk)[0], order * square / 2)
-
-
 def test_noisy_descent_has_the_sensitivity_of_d24():
     for contraction, push in cases((0.5, 0.999), (0.1, 5)):
         distance = variance = 0
@@ -539,16 +530,12 @@ def test_the_margin_of_a_conversion_covers_each_summand(monkeypatch):
 
 def test_the_margins_in_a_network_grow_with_the_number_of_operations(monkeypatch):
     def bounds():
-        start = {"start_shift": 0.0, "start_noise": 1.0}
-        mu = network_dp.walk_mu(
-            **start, visit_sensitivity=2.0, visit_noise=3.0, visits=4
-        )
         pairwise = network_dp.network_dp_pairwise(
             [3.0], MIXING, source=1, rounds=5, noise_multiplier=1.7
         )
-        return np.array([mu, pairwise[0, 0]])
+        return pairwise[0, 0]
 
     fine = bounds()
     monkeypatch.setattr(network_dp, "_EPS", COARSE)
     roundoffs = (bounds() / fine - 1) / COARSE
-    assert roundoffs == pytest.approx([4, 16 + 4 * 4 * 5])
+    assert roundoffs == pytest.approx(16 + 4 * 4 * 5)

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from dfl_unlearn import cli
-from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
+from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.unlearning.methods.salun import SalUn
@@ -165,10 +165,6 @@ def test_a_regression_is_refused_before_training_where_classes_are_needed(tmp_pa
     model = models.build("linear", input_shape=(3,), num_classes=0)
     with pytest.raises(MissingInputError, match=r"class_count for salun, got neither"):
         AtPeer(method="salun").check_model(model, 0)
-    with pytest.raises(UnsupportedRequestError, match="'maintain' for a regression"):
-        AtPeer(reentry="maintain", maintain_steps=1, gossip_rounds=1).check_model(
-            model, 0
-        )
 
 
 def test_progress_tells_trials_apart_by_their_methods(runs, capsys, tmp_path):

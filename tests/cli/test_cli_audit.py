@@ -106,13 +106,11 @@ def test_a_refuted_certificate_ends_with_code_3(runs, capsys, monkeypatch):
 
 
 @pytest.mark.long
-def test_a_file_is_run_and_then_audited(runs, tmp_path, capsys):
-    words = ("audit", runs / "small.toml", "--runs", tmp_path, "--one-run")
+def test_a_file_is_run_and_then_audited(runs, tmp_path):
+    words = ("audit", runs / "small.toml", "--runs", tmp_path, "--replicas", 40)
     assert call(*words) == 0
-    out = capsys.readouterr().out
-    assert "tested: inclusion of one record (ε=1, δ=" in out
     kept = tmp_path / "small" / "outcomes" / "r0.newton-fisher"
-    assert (kept / "audit-one-run.json").is_file()
+    assert (kept / "audit.json").is_file()
 
 
 @pytest.mark.long

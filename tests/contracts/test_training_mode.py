@@ -46,7 +46,6 @@ ENTRIES |= {
     "method retrain, clipped": at_peer("retrain"),
     "fast-retrain, summed": dfl.FastRetrain(solver="summed"),
     "fast-retrain, token": dfl.FastRetrain(solver="token"),
-    "rr-du, paper": replace(dfl.RrDu.preset("lamri2026"), hops=12),
 }
 # They take derivatives of the deterministic model, for curvature or importance...
 ONLY_MEASURE = {
@@ -58,6 +57,8 @@ ONLY_MEASURE = {
 # ...or do so first, for a Newton step, a mask of weights or adversarial inputs.
 MEASURE_FIRST = {
     "newton-fisher",
+    "own-models",
+    "wu2026",
     "method boundary-shrink",
     "method dual-optim",
     "method salun",

@@ -32,18 +32,6 @@ pytestmark = pytest.mark.usefixtures("short_walks")
 
 # Fields without which an entry makes no claim, or another one than by its defaults.
 MORE = {
-    "newton-fisher, own noise": NewtonFisher(
-        noise_placement="independent", influence_weights="uniform", residual_cap=2.0
-    ),
-    "newton-fisher, view": NewtonFisher(
-        scope="view_joint", curvature="local", residual_cap=60.0
-    ),
-    "newton-fisher, stack": NewtonFisher(
-        target="dsgd_fixed_point",
-        curvature="linearized_gossip",
-        noise_placement="independent",
-        recovery_rounds=0,
-    ),
     "dp-gossip, langevin": unlearners.build("dp-gossip", rounds=3),
     "noisy-fine-tune, every peer": unlearners.build(
         "noisy-fine-tune", noise_placement="every_peer", rounds=2
@@ -51,7 +39,10 @@ MORE = {
     "newton-fisher, from zero": NewtonFisher(scope="view_joint"),
     "one-shot-newton, one step": OneShotNewton(residual_cap=60.0),
     "one-shot-newton, view": OneShotNewton(scope="view_joint", residual_cap=60.0),
-    "rr-du, capped": RrDu(residual_cap=60.0, hops=40),
+    "rr-du, plain": RrDu(relearning="plain", hops=40),
+    "wu2026, certified": NewtonFisher.preset(
+        "wu2026", recovery_rounds=0, residual_cap=60.0
+    ),
     "fine-tune, certified": FineTune(epsilon=1.0, residual_cap=20.0),
 }
 ENTRIES = {name: unlearners.build(name) for name in unlearners} | MORE
@@ -106,7 +97,7 @@ def test_nothing_published_tells_the_forgotten_rows(name):
         if same_but_for_noise(protocol, setting, {"size": 1.0}, {"size": BOUND})
     ]
     # An entry that says it can claim has been seen to, or nothing was tested.
-    with_epsilon = name == "fine-tune"  # see ``MORE``
+    with_epsilon = name in ("fine-tune", "wu2026")  # see ``MORE``
     assert claims or with_epsilon or not support_of(protocol).claim
 
     @settings(max_examples=2, deadline=None, database=None, derandomize=True)
@@ -140,7 +131,7 @@ def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
         ("langevin", "private, full batches", "single"),
         ("newton-fisher, from zero", "usual", "server"),
         ("one-shot-newton, view", "stored statistics", "server"),
-        ("rr-du, capped", "usual", "server"),
+        ("rr-du, plain", "usual", "server"),
     ],
 )
 def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):

@@ -199,10 +199,13 @@ def test_a_fresh_module_brings_nothing_along():
 
 def test_a_larger_cap_after_a_refusal_is_conditional():
     run, request = trained("usual").replaced(refusals=Refusals()), asked_in("usual")
-    low = NewtonFisher(scope="view_joint", curvature="local", residual_cap=1e-3)
+    low = NewtonFisher(curvature="diag_fisher", newton_steps_max=1, residual_cap=1e-3)
     with pytest.raises(ResidualExceedsCapError) as refusal:
         unlearn(run, request, low)
-    assert re.findall(r"[0-9.e+-]*\d", str(refusal.value)) == ["0.001"]  # the cap
+    assert re.findall(r"[0-9.e+-]*\d", str(refusal.value)) == [
+        "1",
+        "0.001",
+    ]  # the options
     assert re.search(r"distance is \d", refusal.value.evidence)
     high = replace(low, residual_cap=60.0)
     assert unlearn(run, request, high).certificate.status == "certified_conditional"

@@ -20,7 +20,6 @@ from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidArgumentError,
     SensitivityUnprovenError,
-    UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.unlearning.apply import unlearn
@@ -30,7 +29,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 DATA = blobs([12, 7, 9, 10], dtype=np.float32)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
-HEAD = NewtonFisher(convex_head=True, residual_cap=0.01)
+HEAD = NewtonFisher(residual_cap=0.01)
 
 
 def trained(data):
@@ -78,9 +77,7 @@ def test_the_head_on_random_features_is_certified():
     run = trained(DATA.with_features("random", width=30))
     certificate = unlearn(run, REQUEST, HEAD).certificate
     assert certificate.status == "certified"
-    assert certificate.covers == ("head",)
     text = str(certificate)
-    assert "covers parameters: head" in text
     assert "only, without training data" in text
 
 
@@ -93,15 +90,14 @@ def test_an_extractor_from_elsewhere_is_taken_on_trust():
     assert "stated, not checked" in str(certificate)
 
 
-@pytest.mark.parametrize("head", [True, False])
-def test_an_extractor_that_saw_the_rows_proves_nothing(head):
+def test_an_extractor_that_saw_the_rows_proves_nothing():
     run = trained(frozen_features(DATA, deep(), name="tanh16", saw="these_data"))
-    protocol = NewtonFisher(convex_head=head, residual_cap=0.01)
+    protocol = NewtonFisher(residual_cap=0.01)
     certificate = unlearn(run, REQUEST, protocol).certificate
     assert certificate.status == "heuristic"
     assert certificate.epsilon is None
     assert certificate.reasons == ("feature extractor: violated",)
-    walk = unlearn(run, REQUEST, RrDu(hops=5, residual_cap=1e3)).certificate
+    walk = unlearn(run, REQUEST, RrDu(hops=5)).certificate
     assert walk.status == "heuristic"
     assert "feature extractor: violated" in walk.reasons
     again = unlearn(run, REQUEST, "retrain").certificate
@@ -153,17 +149,8 @@ def test_forgetting_goes_on_on_features():
     run = trained(DATA.with_features("random", width=30))
     first = unlearn(run, REQUEST, HEAD).as_run()
     second = unlearn(first, ForgetRequest.samples(peer=1, indices=[1]), HEAD)
-    assert second.certificate.covers == ("head",)
     assert second.certificate.status == "certified"
-
-
-def test_a_head_needs_features_and_a_linear_model():
-    with pytest.raises(UnsupportedRequestError, match="features of a frozen"):
-        unlearn(trained(DATA), REQUEST, HEAD)
-    config = SimulationConfig(rounds=2, evaluate_every=0)
-    network = simulate("ring", DATA.with_features("random", width=8), "mlp", config)
-    with pytest.raises(UnsupportedRequestError, match="convex_head"):
-        unlearn(network, REQUEST, NewtonFisher(convex_head=True, damping=3.0))
+    assert second.certificate.status == "certified"
 
 
 def test_an_extractor_that_mixes_rows_is_refused():

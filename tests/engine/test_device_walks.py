@@ -12,6 +12,7 @@ from dfl_unlearn import (
     FastRetrain,
     FedQuit,
     FlatModel,
+    Lamri2026,
     ProtocolContext,
     ProtocolSupport,
     RrDu,
@@ -53,9 +54,9 @@ def same_noise_on_both_devices(monkeypatch):
 @pytest.mark.parametrize(
     ("protocol", "normalized", "dtype"),
     [
-        (RrDu(hops=12, clip_norm=0.1, radius=0.01), False, "float32"),
+        (RrDu(hops=12), False, "float32"),
         (RrDu(hops=12), True, "float64"),
-        (RrDu(hops=12, alignment="lightweight", clip_norm=1.0), False, "float64"),
+        (Lamri2026(hops=12, radius=0.01), False, "float64"),
         (FastRetrain(hops=12), False, "float64"),
         (FedQuit(), False, "float32"),
         (FedQuit(), True, "float64"),

@@ -29,7 +29,6 @@ from dfl_unlearn.evaluation.metrics import metrics, relearn_time
 from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.models.curvature import natural_gradient_refit
-from dfl_unlearn.models.curvature.block_fisher import BlockFisher
 from dfl_unlearn.models.curvature.kfac import KfacFisher
 from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
@@ -104,7 +103,6 @@ CURVATURE = {
     "empirical": lambda f, at, v: EmpiricalFisher(objective=f, theta=at) @ v,
     "diagonal": diagonal("model"),
     "empirical diagonal": diagonal("data"),
-    "block": lambda f, at, v: BlockFisher.at(f, at, damping=0.1).solve(v),
     "kfac": lambda f, at, v: KfacFisher.at(f, at, damping=0.1).solve(v),
 }
 

@@ -100,7 +100,6 @@ _OPTIONS = {
         "--replicas",
         "--gamma",
         "--statistic",
-        "--one-run",
         "--request",
         *_COMMON,
     ),
@@ -119,7 +118,6 @@ _FLAGS = frozenset(
         "--no-reference",
         "--commit",
         "--keep-checkpoints",
-        "--one-run",
         "--verbose",
         "--verify",
     )

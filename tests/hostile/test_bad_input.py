@@ -797,11 +797,6 @@ REQUESTS = {
         ["--class=1", "--protocol=newton-fisher", "delta=1.0"],
         r"delta: must be .*< 1, got 1",
     ),
-    "a walk that must avoid the hub": (
-        HUB,
-        r"TopologyError: avoid: every other peer must have a neighbour besides peer 0, "
-        r"got peer 1 with none; allow visits of peer 0 \(natural_visit='relay'",
-    ),
 }
 
 
@@ -817,12 +812,9 @@ def test_a_request_that_cannot_be_is_refused_and_leaves_nothing(
     assert sorted(finished.rglob("*")) == before
 
 
-def test_the_walk_passes_the_hub_where_it_may(command, finished):
+def test_the_walk_passes_the_hub(command, finished):
     words = [
         *HUB,
-        "natural_visit=relay",
-        "delta0=assumed",
-        "residual_cap=1.0",
         "hops=20",
     ]
     ended, _, complaint = command("unlearn", finished, "--no-reference", *words)

@@ -105,7 +105,7 @@ def test_a_cap_is_inclusive_and_nan_never_passes(cap):
         ("newton-fisher", "recovery_rounds"),
         ("newton-fisher", "newton_steps_max"),
         ("rr-du", "hops"),
-        ("rr-du", "max_visits"),
+        ("lamri2026", "hops"),
         ("rr-du", "local_batches"),
     ],
 )

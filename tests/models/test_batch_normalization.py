@@ -14,6 +14,7 @@ from dfl_unlearn import (
     ExecutionConfig,
     FlatModel,
     ForgetRequest,
+    Lamri2026,
     LocalSteps,
     PeerData,
     RecordPlan,
@@ -189,7 +190,7 @@ def test_noisy_fine_tuning_restarts_the_statistics():
 
 def test_a_bound_on_the_steps_is_lowered():
     run = simulate("ring", data(), model(), CONFIG)
-    outcome = unlearn(run, REQUEST, RrDu(hops=20, alignment="lightweight", clip_norm=1))
+    outcome = unlearn(run, REQUEST, Lamri2026(hops=20))
     assert outcome.certificate.status == "heuristic"
     assert "batch normalization" in str(outcome.certificate)
     assert outcome.module(0)[1].num_batches_tracked > 10

@@ -12,10 +12,10 @@ from dfl_unlearn import (
     DpGossip,
     FlatModel,
     ForgetRequest,
+    Lamri2026,
     LocalSteps,
     PeerData,
     RngTree,
-    RrDu,
     SimulationConfig,
     influence,
     simulate,
@@ -63,7 +63,7 @@ USES = {
     "ghost": training(kernel="ghost", local=LocalSteps(clip_norm=0.1)),
     "ssd": unlearning(AtPeer(method="ssd")),
     "fisher": unlearning(AtPeer(method="fisher-forgetting")),
-    "rr-du": unlearning(RrDu(hops=12, alignment="lightweight", clip_norm=1.0)),
+    "lamri2026": unlearning(Lamri2026(hops=12)),
     "influence": lambda module: torch.tensor(
         influence(trained(module), 1, mode="exact").norms
     ),

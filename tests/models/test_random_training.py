@@ -118,8 +118,8 @@ def test_a_random_loss_resumes_and_voids_only_the_bounds_on_steps(tmp_path):
     )
     resumed = dfl.load_run(tmp_path, data=DATA, model=model).train(2)
     assert resumed.state.params.equal(whole.state.params)
-    for cap, status in ((None, "certified"), (60.0, "heuristic")):
-        outcome = dfl.unlearn(whole, REQUEST, dfl.RrDu(hops=4, residual_cap=cap))
+    for kind, status in ((dfl.RrDu, "certified"), (dfl.Lamri2026, "heuristic")):
+        outcome = dfl.unlearn(whole, REQUEST, kind(hops=4))
         assert outcome.certificate.status == status
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from unittest import mock
 
 import numpy as np
+import torch
 from mutations import watched, watched_training
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -26,7 +27,6 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.methods.rewind import certificate
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
-from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.requests import adoption_and_recovery
 
 
@@ -75,7 +75,7 @@ def halved_training_noise():
 
 def noise_omitted_once():
     """The third of the independent noise vectors is never added."""
-    return changed_noise(lambda drawn, key: drawn() * (key["draw"] != 2))
+    return changed_noise(lambda drawn, key: drawn().index_fill(0, torch.tensor([2]), 0))
 
 
 def noise_reused():
@@ -84,8 +84,8 @@ def noise_reused():
 
 
 def stream_shared():
-    """The key forgets the last bit of the count: peers share noise in pairs."""
-    return changed_noise(lambda drawn, key: drawn(draw=key["draw"] // 2))
+    """Peers share noise in pairs."""
+    return changed_noise(lambda drawn, key: drawn()[torch.arange(5) // 2])
 
 
 def ball_without_factor():
@@ -140,11 +140,6 @@ def mean_distance():
         )
 
     return mock.patch.object(MeanModelVariant, "correct", broken)
-
-
-def always_part():
-    """Every visit reads forgotten rows, though a hidden coin is credited."""
-    return mock.patch.object(Token, "_visit_reads_forget_set", return_value=True)
 
 
 def full_batches():
@@ -391,12 +386,6 @@ BUGS = [
             SHIFT,
             watched_training.row_moves_more,
             realized_size,
-        ),
-        (
-            "every visit reads S, a coin credited",
-            COUNT,
-            watched.reads_too_often,
-            always_part,
         ),
         (
             "full batch, subsampling credited",

@@ -15,6 +15,7 @@ from networks import blobs, full_batch, opposed_run, path4, r4_data, r4_request,
 from noise_audit import audit_noise_std
 from noises import measured, noise_of
 
+from dfl_unlearn import Lamri2026, NoisyFineTune
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise import clip_and_add_noise as release_module
@@ -23,6 +24,7 @@ from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds import global_objective
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingRecordError, StaleModelError
 from dfl_unlearn.models.curvature.newton import newton_step
@@ -39,8 +41,6 @@ from dfl_unlearn.unlearning.certificates.retain_objective import network_objecti
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 
 
 @functools.cache
@@ -52,8 +52,8 @@ def wide_run():
 
 WIDE = ForgetRequest.samples(peer=1, indices=[0], request_id="r0")
 SINGLE = NewtonFisher(recovery_rounds=0, newton_steps_max=60)
-INDEPENDENT = NewtonFisher(
-    recovery_rounds=0, noise_placement="independent", residual_cap=10.0
+INDEPENDENT = NoisyFineTune(
+    rounds=0, radius=1.0, reference="retrained", noise_placement="every_peer"
 )
 
 
@@ -131,14 +131,22 @@ def removal_is_more(seed):
     removal = GradientRemoval.of(data, request, "uniform")
     bound = float(model.constants(length)["gradient_bound"].value)
     worst = removal.worst_case_norm(data, request, bound)
+
+    def removed_norm(model, data, theta):
+        before, after = (
+            global_objective.network_objective(model, each, "uniform").gradient(theta)
+            for each in (data, data.without(request))
+        )
+        return float((after - removal.kappa * before).norm())
+
     steep = 1e4 * torch.tensor([0.0, -1.0, 0.0, 1.0], dtype=torch.float64)
-    shifts = [removal.norm(model, data, steep)]
+    shifts = [removed_norm(model, data, steep)]
     for _ in range(1000):
         inputs = torch.from_numpy(rng.normal(size=(rows + 1, 2)))
         inputs *= length / inputs.norm(dim=1, keepdim=True)
         other = replace(data, store=TensorBatch(inputs, data.store.labels))
         theta = torch.from_numpy(rng.normal(size=4) * 5)
-        shifts.append(removal.norm(model, other, theta))
+        shifts.append(removed_norm(model, other, theta))
     return detectors.sensitivity_check(shifts, worst)
 
 
@@ -156,8 +164,8 @@ def farther_than_claimed(seed):
     run = small_run(seed)
     protocol = NewtonFisher(
         recovery_rounds=0,
-        noise_placement="independent",
-        influence_weights="uniform",
+        noise_placement="broadcast_correction",
+        scope="release",
         residual_cap=50.0,
         newton_steps=15,
         newton_steps_max=15,
@@ -166,34 +174,11 @@ def farther_than_claimed(seed):
     target = exact_minimizer(run, run.data.without(SMALL)).theta
     std, size = outcome.certificate.noise_std, (run.model.size,)
     shifts = [
-        float((row - std * noise_of(outcome, size, at=i) - target).norm())
-        for i, row in enumerate(outcome.state.params)
+        float((row - std * noise_of(outcome, size) - target).norm())
+        for row in outcome.state.params
     ]
     claimed = measured(outcome, "distance to the exact minimizer")
     return detectors.sensitivity_check(shifts, claimed)
-
-
-def reads_too_often(seed):
-    run = small_run(seed)
-    rate, taken = 0.3, []
-    protocol = RrDu(
-        alignment="lightweight",
-        clip_norm=1.0,
-        segment_subsampling=rate,
-        restart_probability=0.5,
-        max_visits=16,  # always as many: their noise is calibrated once
-        residual_cap=500.0,
-    )
-    forgotten = Token._mean_clipped_forget_gradient
-
-    def counted(self, theta):
-        taken.append(1)
-        return forgotten(self, theta)
-
-    with mock.patch.object(Token, "_mean_clipped_forget_gradient", counted):
-        outcome = unlearn(run, SMALL, protocol)
-    visits = int(outcome.info["visits"]) - 1
-    return detectors.participation_check(len(taken), visits, rate)
 
 
 def state_goes_along(seed):
@@ -332,9 +317,15 @@ def crash_forgets(seed):
 def charged_too_little(seed):
     run = wide_run().replaced(rng=RngTree(seed))
     with detectors.drawn_noise() as streams:
-        outcome = unlearn(run, WIDE, INDEPENDENT)
+        outcome = unlearn(run, WIDE, Lamri2026(noise_enters="gradient", epsilon=0.1))
+    visits = outcome.info["visits"] - 1
     certificate = outcome.certificate
     cheap = detectors.averaging_check(
-        outcome.ledger, "peer:1", certificate.noise_std, 10.1, 5, 1e-5
+        outcome.ledger,
+        "peer:1",
+        certificate.noise_std,
+        certificate.sensitivity,
+        visits,
+        1e-5,
     )
     return cheap or detectors.stream_check(streams, outcome.ledger)

@@ -79,21 +79,17 @@ class FaultyToken:
         self.clock += 1
         return self.clock > self.hops[-1][2] + self.patience
 
-    def walk(self, chain, generator, *, hops, restart, natural_visit, max_visits):
-        visits = 1
+    def walk(self, chain, generator, *, hops, restart, relays):
         while len(self.hops) < hops and self.recover():
             coin, place, spare, _ = generator.random(4)
             restarts = coin < restart and not self.now.left[0]
             target = (
                 0 if restarts else int(np.sum(chain[self.holder].cumsum() <= place))
             )
-            is_visit = restarts or (target == 0 and natural_visit != "relay")
-            if visits + is_visit > max_visits:
-                break
             if not self.send(self.path_to(0) if restarts else [self.holder, target]):
                 if not self.recover():
                     continue
-                barred = {target, 0} if natural_visit == "exclude" else {target}
+                barred = {target} if relays else {target, 0}
                 others = sorted(set(self.graph[self.holder]) - barred)
                 others = [peer for peer in others if self.now.up[peer]]
                 target = others[int(spare * len(others))] if others else None
@@ -101,10 +97,6 @@ class FaultyToken:
                     if self.waits_in_vain():
                         break
                     continue
-                is_visit = target == 0 and natural_visit != "relay"
-            visits += is_visit
-            if visits > max_visits:
-                break
             self.step_at(target)
 
     def laps(self, order, hops):

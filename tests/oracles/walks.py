@@ -11,7 +11,7 @@ def neighbours(edges, n):
     return near
 
 
-def transition(edges, n, walk, lazy=0.0, avoid=None):
+def transition(edges, n, walk, avoid=None):
     near = neighbours(edges, n)
     p = np.zeros((n, n))
     for i in range(n):
@@ -19,7 +19,6 @@ def transition(edges, n, walk, lazy=0.0, avoid=None):
             degree = len(near[i])
             p[i, j] = 1 / (degree if walk == "uniform" else max(degree, len(near[j])))
         p[i, i] = 1 - p[i].sum()
-    p = (1 - lazy) * p + lazy * np.eye(n)
     if avoid is not None:
         p[:, avoid] = 0
         p /= p.sum(axis=1, keepdims=True)

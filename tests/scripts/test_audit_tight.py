@@ -98,8 +98,8 @@ def test_every_instance_is_as_tight_as_the_table_says(tight, table):
 
 
 @pytest.mark.long
-def test_a_walk_with_noisy_visits_is_audited_with_its_controls(tight, table):
-    name = "rr-du noisy visits"
+def test_a_walk_is_audited_with_its_controls(tight, table):
+    name = "rr-du"
     row = tight.audited(replace(tight.FULL, replicas=40), tight.INSTANCES[name])
     assert row["tightness"] == pytest.approx(table.tightness[name], abs=0.01)
 

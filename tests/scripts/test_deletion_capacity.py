@@ -56,12 +56,6 @@ def test_a_sequence_from_kept_state_ends_where_the_prediction_says(steps):
     assert list(rows.epsilon)[1:] == pytest.approx(expected, rel=1e-6)
 
 
-def test_the_walk_carries_one_deletion(steps):
-    rows = steps[steps.protocol == "rr-du"]
-    assert list(rows.deletions) == [0, 1]
-    assert rows.stopped.iloc[-1] == "record of training left behind"
-
-
 def test_private_training_hides_no_more_than_the_budget(steps):
     rows = steps[steps.protocol == "dp-gossip"]
     assert rows.epsilon.is_monotonic_increasing
@@ -73,7 +67,6 @@ def test_the_summary_shows_measured_beside_predicted(script, steps):
     table = script.summary(steps, 1e-5).set_index("protocol")
     kept = table.loc["newton-fisher, kept state"]
     assert kept[["predicted", "least", "most"]].tolist() == [3] * 3
-    assert table.loc["rr-du", "most"] == 1
     assert table.loc["retrain", "of a retraining"] == 1
     assert pd.isna(table.loc["dp-gossip", "predicted"])
 

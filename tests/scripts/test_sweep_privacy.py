@@ -26,6 +26,7 @@ TINY = {
     "dp_rounds": 10,
     "caps": (1e-3,),
     "clips": (1.0,),
+    "descent_cap": 1e-6,
     "jobs": 1,
 }
 
@@ -92,11 +93,11 @@ def test_every_protocol_is_read_with_its_own_certificate(found):
 
 def test_a_refusal_is_a_row_with_its_reason(found, script):
     refused = found[found["status"] == "refused"]
-    assert "newton-fisher view" in set(refused["protocol"])  # 40 rounds are too few
+    assert "fine-tune" in set(refused["protocol"])  # its cap is out of reach
     assert refused["error"].str.contains("residual_cap").any()
     assert refused.get("mean").isna().all()
     told = "\n".join(script.refusals(found))
-    assert "newton-fisher view residual_cap 0.1 rejected 1 times, at ε 8" in told
+    assert "residual_cap 1e-06 rejected 1 times, at ε 8" in told
 
 
 def test_the_noise_of_private_training_costs_the_epsilon(script):

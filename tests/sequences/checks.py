@@ -17,6 +17,7 @@ from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_without
+from dfl_unlearn.unlearning.support import support_of
 
 VIEWS = ("view", "view_joint")
 ROUNDING = 1e-9
@@ -147,10 +148,9 @@ class Checker:
     def _as_issued(self, step, claim):
         """Check a new certificate against its messages, ledger and reference."""
         outcome = step.outcome
-        if claim.scope in VIEWS and step.sent_unnoised:
-            options = ("assume_secure_aggregation", "from_zero")  # sums are declared
-            if not any(getattr(outcome.protocol, name, False) for name in options):
-                yield "messages without noise, but all messages are covered"
+        declared = support_of(outcome.protocol).sums_before_release
+        if claim.scope in VIEWS and step.sent_unnoised and not declared:
+            yield "messages without noise, but all messages are covered"
         if step.releases and claim.scope not in (*ONE_PEER, "transcript"):
             owner = f"peer:{outcome.request.peers[0]}"
             spent = bound(outcome.ledger, owner, claim.delta, claim.request_id)

@@ -36,8 +36,8 @@ SHORT = {
 OTHER = {
     **dict.fromkeys(("rounds", "recovery_rounds", "gossip_rounds"), (0, 1)),
     **dict.fromkeys(("epsilon", "noise_std", "radius", "clip_norm"), (1.0,)),
-    **dict.fromkeys(("seed_offset", "reach", "rewind_rounds", "max_visits"), (1,)),
-    **dict.fromkeys(("sparsify", "align_to", "segment_subsampling"), (0.5,)),
+    **dict.fromkeys(("seed_offset", "rewind_rounds"), (1,)),
+    **dict.fromkeys(("sparsify", "align_to"), (0.5,)),
     "rewind": (1.0,),
     "influence_threshold": (0.2,),
     "steps": (),
@@ -68,11 +68,7 @@ class Request:
         return not self.options and self.kind == "samples"
 
     def outcome(self, run):
-        protocol = self.protocol
-        if getattr(protocol, "delta0", "") == "assumed" and 0 < run.model.l2 < 1e-5:
-            # What is assumed has to be true, and these minimizers lie over 100 apart.
-            protocol = replace(protocol, residual_cap=1000.0)
-        return unlearn(run, request_on(run, self.kind), protocol)
+        return unlearn(run, request_on(run, self.kind), self.protocol)
 
 
 def alternatives(entry):

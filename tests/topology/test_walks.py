@@ -50,13 +50,13 @@ def connected(draw, at_least=2, at_most=12):
 
 
 @settings(deadline=None)
-@given(graph=connected(), walk=st.sampled_from(KINDS), lazy=st.floats(0, 0.9))
-def test_a_walk_is_its_definition_and_its_rows_sum_to_one(graph, walk, lazy):
+@given(graph=connected(), walk=st.sampled_from(KINDS))
+def test_a_walk_is_its_definition_and_its_rows_sum_to_one(graph, walk):
     n = len(graph)
-    ours = walk_matrix(network(graph), walk, lazy=lazy).toarray()
+    ours = walk_matrix(network(graph), walk).toarray()
     assert (ours >= 0).all()
     np.testing.assert_allclose(ours.sum(axis=1), 1, rtol=1e-14)
-    expected = oracle.transition(graph.edges, n, walk, lazy)
+    expected = oracle.transition(graph.edges, n, walk)
     np.testing.assert_allclose(ours, expected, atol=1e-14)
     off_graph = (nx.to_numpy_array(graph, nodelist=range(n)) + np.eye(n)) == 0
     assert not ours[off_graph].any()
@@ -67,31 +67,30 @@ def test_a_walk_is_its_definition_and_its_rows_sum_to_one(graph, walk, lazy):
 def test_an_avoided_peer_is_left_and_never_reached(graph, walk, data):
     n = len(graph)
     avoid = data.draw(st.integers(0, n - 1))
-    lazy = data.draw(st.sampled_from([0.0, 0.25]))
     alone = [v for v in graph[avoid] if graph.degree[v] == 1]
     if alone:
         with pytest.raises(TopologyError, match=f"got peer {min(alone)} with none"):
-            walk_matrix(network(graph), walk, lazy=lazy, avoid=avoid)
+            walk_matrix(network(graph), walk, avoid=avoid)
         return
-    ours = walk_matrix(network(graph), walk, lazy=lazy, avoid=avoid).toarray()
+    ours = walk_matrix(network(graph), walk, avoid=avoid).toarray()
     np.testing.assert_allclose(ours.sum(axis=1), 1, rtol=1e-14)
     assert not ours[:, avoid].any()
-    expected = oracle.transition(graph.edges, n, walk, lazy, avoid)
+    expected = oracle.transition(graph.edges, n, walk, avoid)
     np.testing.assert_allclose(ours, expected, atol=1e-13)
     law = restart_law(ours, avoid, 0.3)
     assert law[avoid] == pytest.approx(0.3, rel=1e-12)
 
 
 @settings(max_examples=25, deadline=None)
-@given(graph=connected(at_most=8), lazy=st.sampled_from([0.0, 0.5]))
-def test_the_long_run_is_uniform_for_mh_and_the_degree_for_uniform(graph, lazy):
+@given(graph=connected(at_most=8))
+def test_the_long_run_is_uniform_for_mh_and_the_degree_for_uniform(graph):
     n = len(graph)
     topology = network(graph)
-    mh = walk_matrix(topology, "mh", lazy=lazy).toarray()
+    mh = walk_matrix(topology, "mh").toarray()
     np.testing.assert_allclose(np.full(n, 1 / n) @ mh, 1 / n, rtol=1e-12)
     np.testing.assert_allclose(oracle.stationary(mh), 1 / n, rtol=1e-9)
     degree = np.array([graph.degree[v] for v in range(n)]) / (2 * graph.size())
-    plain = walk_matrix(topology, "uniform", lazy=lazy).toarray()
+    plain = walk_matrix(topology, "uniform").toarray()
     np.testing.assert_allclose(oracle.stationary(plain), degree, rtol=1e-9)
 
 
@@ -239,8 +238,6 @@ def test_arguments_out_of_range_are_named():
     transition = walk_matrix(topology)
     with pytest.raises(InvalidArgumentError, match="walk: must be one of uniform, mh"):
         walk_matrix(topology, "levy")
-    with pytest.raises(InvalidArgumentError, match=r"lazy: .* got 1\.0"):
-        walk_matrix(topology, lazy=1.0)
     with pytest.raises(UnknownPeerError, match=r"avoid: .* got 8"):
         walk_matrix(topology, avoid=8)
     with pytest.raises(InvalidArgumentError, match=r"restart: .* got 0\.0"):

@@ -12,6 +12,7 @@ from torch import nn
 from dfl_unlearn import (
     FastRetrain,
     ForgetRequest,
+    Lamri2026,
     PeerData,
     ProtocolContext,
     RrDu,
@@ -143,11 +144,11 @@ def exact_gradients(peers, **_):
 
 
 @pytest.mark.parametrize(
-    ("fields", "releases_later"),
-    [({}, False), ({"alignment": "lightweight", "clip_norm": 1.0}, True)],
+    ("kind", "releases_later"),
+    [(RrDu, False), (Lamri2026, True)],
 )
-def test_every_release_of_a_walk_is_float64(fields, releases_later):
-    protocol = RrDu(hops=9, restart_probability=0.9, **fields)
+def test_every_release_of_a_walk_is_float64(kind, releases_later):
+    protocol = kind(hops=9, restart_probability=0.9)
     with spy(ProtocolContext, "release") as calls:
         unlearn(trained("mlp"), ForgetRequest.samples(1, [0]), protocol)
     assert (calls.call_count > 1) == releases_later

@@ -9,7 +9,6 @@ from dfl_unlearn import (
     AtPeer,
     FineTune,
     ForgetRequest,
-    NewtonFisher,
     ProtocolContext,
     simulate,
     unlearn,
@@ -22,9 +21,6 @@ DATA = blobs([8, 6, 7, 9])
 CONFIG = SimulationConfig(rounds=4)
 SAMPLES = ForgetRequest.samples(peer=1, indices=[0, 3])
 PEER = ForgetRequest.whole_peer(2)
-ALONE = NewtonFisher(
-    scope="view_joint", curvature="local", residual_cap=600.0, recovery_rounds=0
-)
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +37,6 @@ def run():
         ("fine-tune", PEER, 3),
         ("noisy-fine-tune", PEER, 3),
         ("newton-fisher", PEER, 3),
-        (ALONE, SAMPLES, 1),
         ("rr-du", SAMPLES, 4),
         ("at-peer", SAMPLES, 1),
         (AtPeer(method="original"), SAMPLES, 0),

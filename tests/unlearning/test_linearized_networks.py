@@ -116,9 +116,7 @@ def test_a_linear_model_has_the_certificate_that_it_had(data):
 
 
 @pytest.mark.matrix(every=3)
-@pytest.mark.parametrize(
-    "curvature", ["lissa", "diag_fisher", "block", "kfac", "local"]
-)
+@pytest.mark.parametrize("curvature", ["diag_fisher", "kfac"])
 def test_other_curvatures_reach_the_cap(curvature):
     protocol = NewtonFisher(curvature=curvature, residual_cap=0.01, newton_steps_max=50)
     outcome = unlearn(trained("usual", hidden=True), REQUEST, protocol)

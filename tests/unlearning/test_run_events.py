@@ -174,7 +174,7 @@ def test_kept_checkpoints_end_an_exact_guarantee_only_if_they_are_read(tmp_path)
 
 
 def test_a_guarantee_for_one_peer_ends_with_a_request_that_mixes_the_models():
-    alone = replace(NEWTON, scope="release", noise_placement="independent")
+    alone = replace(NEWTON, scope="release", noise_placement="broadcast_correction")
     run = trained("full batches")
     alone = replace(alone, recovery_rounds=0)
     assert statuses(after(run, alone, FineTune(rounds=1)))[0] == "heuristic"

@@ -153,7 +153,7 @@ def test_requests_before_are_known_from_the_folder_too(tmp_path, run):
     ("protocol", "shift"),
     [
         (NewtonFisher(residual_cap=2e-3), 2e-3 * 1.01),
-        (RrDu(residual_cap=0.5, delta0="assumed", hops=40), 0.5),
+        (RrDu(public_radius=0.25, hops=40), 0.5),
     ],
 )
 def test_the_shift_of_a_release_is_predicted_and_limited(run, protocol, shift):

@@ -53,14 +53,6 @@ def audit(
             help="Test statistic of the distinguisher; auto tries all.",
         ),
     ] = "auto",
-    one_run: Annotated[
-        bool,
-        typer.Option(
-            "--one-run",
-            help="Audit with a single run: infer which of the forgotten samples were "
-            "in the training data.",
-        ),
-    ] = False,
     request: Annotated[
         str | None, typer.Option(metavar="ID", help="Audit only this request, e.g. r0.")
     ] = None,
@@ -96,7 +88,6 @@ def audit(
         replicas=replicas,
         gamma=gamma,
         statistic=statistic,
-        one_run=one_run,
     )
     if common.as_json:
         print_json({"folder": str(trained.folder), "audits": found})

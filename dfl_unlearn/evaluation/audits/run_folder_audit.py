@@ -2,11 +2,7 @@
 
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.evaluation.audits.audit import (
-    AuditResult,
-    audit_epsilon,
-    one_run_audit,
-)
+from dfl_unlearn.evaluation.audits.audit import AuditResult, audit_epsilon
 from dfl_unlearn.evaluation.audits.save_results import save_audit
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -48,24 +44,18 @@ def audit_outcome(
     replicas: int,
     gamma: float,
     statistic: str,
-    one_run: bool,
 ) -> AuditResult:
     """Audit a stored outcome and save the result in its folder."""
     outcome.require_repeatable("an audit")
     label = f"{outcome.request.request_id} {outcome.label}"
     with phase(label):
-        if one_run:
-            result = one_run_audit(
-                outcome.run, outcome.request, outcome.protocol, gamma=gamma
-            )
-        else:
-            result = audit_epsilon(
-                outcome.run,
-                outcome.request,
-                outcome.protocol,
-                replicas=replicas,
-                gamma=gamma,
-                statistic=statistic,  # type: ignore[arg-type]
-            )
+        result = audit_epsilon(
+            outcome.run,
+            outcome.request,
+            outcome.protocol,
+            replicas=replicas,
+            gamma=gamma,
+            statistic=statistic,  # type: ignore[arg-type]
+        )
     save_audit(outcome, result)
     return result

@@ -1,16 +1,11 @@
-"""Inverse-Hessian-vector products: conjugate gradients, LiSSA and Woodbury."""
+"""Inverse-Hessian-vector products: conjugate gradients and Woodbury."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from dfl_unlearn.errors import (
-    NonPositiveCurvatureError,
-    SolverDivergedError,
-    SolverNotConvergedError,
-)
+from dfl_unlearn.errors import NonPositiveCurvatureError, SolverNotConvergedError
 from dfl_unlearn.models.curvature.objective_and_operators import LinearOperator
 
 
@@ -75,56 +70,6 @@ def conjugate_gradient(
         f"max_iterations: must be enough for a relative residual of {tolerance:g}, got "
         f"{max_iterations} with {residuals[-1]:.3g} reached; raise it or add damping"
     )
-
-
-def lissa(
-    batches: Callable[[int, int], LinearOperator],
-    b: Tensor,
-    *,
-    scale: float,
-    steps: int,
-    runs: int = 1,
-) -> LinearSolution:
-    r"""Solve A x = b by a Neumann series over stochastic estimates of A (LiSSA).
-
-    Each run iterates :math:`v \leftarrow b + (I - A_k / s)\, v` from v = b and yields
-    :math:`v / s`; the solution is the mean over runs. With A_k = A the relative error
-    is :math:`(I - A / s)^{k + 1}`; unbiased estimates of A add noise.
-
-    Args:
-        batches: Maps (run, step) to A_k, a symmetric estimate of A.
-        b: Right-hand side, shape ``(P,)`` float64.
-        scale: s, at least the largest eigenvalue of every A_k.
-        steps: Products in a run.
-        runs: How many runs to average.
-
-    Returns:
-        The solution, without residuals: they would need products with A itself.
-
-    Raises:
-        SolverDivergedError: If a run exceeds :math:`|v_k| \le (k + 1) |b|`, which holds
-            whenever the eigenvalues are in [0, 2 s].
-
-    References:
-        Agarwal, Bullins and Hazan (2017) [partial], Second-order stochastic
-        optimization for machine learning in linear time.
-    """
-    size = float(torch.linalg.vector_norm(b))
-    total = torch.zeros_like(b)
-    for run in range(runs):
-        v = b.clone()
-        for step in range(steps):
-            v = b + v - (batches(run, step) @ v) / scale
-            grown = float(torch.linalg.vector_norm(v))
-            if not grown <= (step + 2) * size * (1 + 1e-9):
-                raise SolverDivergedError(
-                    f"scale: must be at least the curvature's largest eigenvalue, and "
-                    f"no eigenvalue may be negative, got {scale:g} and growth by "
-                    f"{grown / size:.3g} in {step + 1} steps of run {run}; raise "
-                    "damping or use curvature='kfac' or 'diag_fisher'"
-                )
-        total += v / scale
-    return LinearSolution(x=total / runs, residuals=(), iterations=runs * steps)
 
 
 def woodbury_solve(

@@ -37,7 +37,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE, checked_cholesky
+from dfl_unlearn.models.curvature.dense import MAX_DENSE, checked_cholesky
 from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
     check_labels_can_be_sampled,

@@ -20,7 +20,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
+from dfl_unlearn.models.curvature.dense import MAX_DENSE
 from dfl_unlearn.models.curvature.kronecker_preconditioner import KroneckerHessian
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 

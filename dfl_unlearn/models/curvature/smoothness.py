@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidArgumentError
@@ -55,29 +54,6 @@ def largest_eigenvalue(
         value = float(v @ product)
         v = product
     return value
-
-
-def proven_smoothness(objective: Objective) -> float | None:
-    """Return a proven bound on the Hessian's eigenvalues, valid for any batch.
-
-    It holds at every point, for the objective and every ``batch`` of it. The result is
-    None where nothing is proven for the model.
-    """
-    structure = objective.model.structure
-    if structure is None or not objective.model.convex:
-        return None
-    rows = objective.inputs[torch.from_numpy(objective.weights > 0)]
-    bias = structure.layers[0].bias is not None
-    square = 0.0
-    for part in rows.split(4096):
-        flat = as_float_inputs(part, torch.float64).reshape(len(part), -1)
-        square = max(square, float(flat.square().sum(1).max()))
-    radius = (square + bias) ** 0.5
-    if radius == 0:
-        return objective.model.l2
-    smoothness = float(objective.model.constants(radius)["smoothness"].value)
-    l2 = objective.model.l2
-    return float(objective.weights.sum()) * (smoothness - l2) + l2
 
 
 def estimate_smoothness(

@@ -43,6 +43,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     FROM_OWNERS,
     PLANTED_WORD,
 )
+from dfl_unlearn.unlearning.protocols.rr_du.lamri2026 import NO_ASCENT_NOTE
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import ROUTE_NOTE
 from dfl_unlearn.unlearning.summary.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.summary.forgetting_note import (
@@ -51,7 +52,7 @@ from dfl_unlearn.unlearning.summary.forgetting_note import (
     forgetting_note,
 )
 
-TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE, PLANTED_WORD, FROM_OWNERS)
+TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE, NO_ASCENT_NOTE, PLANTED_WORD, FROM_OWNERS)
 """The kinds among ``Outcome.notes`` that stand below a table."""
 PREPARATION = "preparation"
 _REFUTED = "refuted"

@@ -29,6 +29,7 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.convergence_warnings import format_score
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.recovery_curve import (
     MOST_PEERS,
     RecoveryProbe,
@@ -104,7 +105,7 @@ class _LossCheck:
         self._before = self._original[self._probe.peers]
         self._corrected = self._final = recorder.final
         # Other protocols need their recovery rounds to forget or to repair.
-        if outcome.protocol_name == "newton-fisher" and recorder.first is not None:
+        if isinstance(outcome.protocol, NewtonFisher) and recorder.first is not None:
             self._corrected = recorder.first
 
     def describe(self) -> str:

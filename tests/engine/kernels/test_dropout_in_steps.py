@@ -6,7 +6,7 @@ from networks import blobs
 from torch import nn
 from torch.nn.functional import dropout
 
-from dfl_unlearn import RrDu
+from dfl_unlearn import Lamri2026, RrDu
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
@@ -131,7 +131,7 @@ def test_training_again_is_exact_with_dropout_and_nothing_about_single_steps():
     outcome = unlearn(trained(), request, "retrain")
     assert outcome.certificate.status == "exact"
     assert torch.equal(outcome.state.params, outcome.reference.state.params)
-    ascending = RrDu(hops=20, alignment="lightweight", clip_norm=1.0)
+    ascending = Lamri2026(hops=20)
     for walk, status in ((ascending, "heuristic"), (RrDu(hops=20), "certified")):
         outcome = unlearn(trained(), request, walk, reference=False)
         assert outcome.certificate.status == status

@@ -22,7 +22,6 @@ from dfl_unlearn.engine.trainers.interface import PrivateSteps
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
-    MissingRecordError,
     PrivacyBudgetExceededError,
     UnsupportedRequestError,
 )
@@ -330,8 +329,6 @@ def test_sums_without_noise_are_not_recorded():
     assert "training_residual" not in run.record.plan.parts
     assert not run.record.training_residual
     request = ForgetRequest.samples(peer=0, indices=[1])
-    with pytest.raises(MissingRecordError, match="training_residual"):
-        unlearn(run, request, RrDu(residual_cap=1.0))
     # From inside its ball a token needs none.
     assert unlearn(run, request, RrDu(hops=20)).certificate.status == "certified"
 

@@ -10,21 +10,17 @@ from networks import full_batch, l6_data, logistic4
 from noise_audit import audit_noise_std
 from scipy.stats import norm
 
+from dfl_unlearn import NoisyFineTune
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    InvalidForgetSetError,
-    ResidualExceedsCapError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, ResidualExceedsCapError
 from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
     audit_epsilon,
     expected_epsilon_lower_bound,
-    one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
@@ -49,10 +45,13 @@ from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
 MODEL = NewtonFisher(epsilon=0.5, recovery_rounds=0)
+EVERY_PEER = NoisyFineTune(
+    rounds=0, radius=1.0, reference="retrained", noise_placement="every_peer"
+)
 OWN = NewtonFisher(
     epsilon=0.5,
-    noise_placement="independent",
-    influence_weights="uniform",
+    noise_placement="broadcast_correction",
+    scope="release",
     residual_cap=1.0,
     recovery_rounds=0,
 )
@@ -75,7 +74,7 @@ def small(run, protocol, **options):
 @pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "protocol", [MODEL, RrDu(epsilon=0.5, hops=4, residual_cap=2.0)]
+    "protocol", [MODEL, RrDu(epsilon=0.5, hops=4, public_radius=1.0)]
 )
 def test_a_claim_that_holds_is_consistent(run, protocol):
     told = []
@@ -147,12 +146,12 @@ def test_release_of_one_peer_is_refuted_by_the_worst_peer(run, monkeypatch):
 
     def broken(protocol, run, kept, *rest):
         found = right(protocol, run, kept, *rest)
-        rows = found.rows.clone()
+        rows = found.models.clone()
         rows[4] += 100.0
-        return replace(found, rows=rows)
+        return replace(found, models=rows)
 
     monkeypatch.setattr(MeanModelVariant, "correct", broken)
-    audit = small(run, replace(OWN, scope="release"))
+    audit = small(run, OWN)
     assert audit.verdict == "refuted"
     assert audit.epsilon_lower > 0.5
 
@@ -175,7 +174,10 @@ def test_less_noise_is_refuted_by_measuring_it(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("protocol", "flaw"),
-    [(OWN, "two peers' noises correlate"), (MODEL, "noises of two releases correlate")],
+    [
+        (EVERY_PEER, "two peers' noises correlate"),
+        (MODEL, "noises of two releases correlate"),
+    ],
 )
 def test_noise_that_is_drawn_once_for_two_is_found(run, monkeypatch, protocol, flaw):
     assert audit_noise_std(run, REQUEST, protocol, replicas=60).noise_flaws == ()
@@ -184,7 +186,7 @@ def test_noise_that_is_drawn_once_for_two_is_found(run, monkeypatch, protocol, f
     def reused(self, value, *, rng, **rest):
         class Same(type(rng)):
             def normal(self, shape, purpose, **key):
-                return super().normal(shape, purpose)
+                return super().normal(shape[-1:], purpose).expand(shape)
 
         return right(self, value, rng=Same(rng.seed), **rest)
 
@@ -329,49 +331,7 @@ def tall(retained=40, canaries=40, size=60):
     return simulate(path3, data, model, full_batch(rounds=150, rate=0.5))
 
 
-def test_one_run_tests_the_claim_about_one_record():
-    run = tall()
-    request = ForgetRequest.samples(peer=1, indices=range(39))
-    audit = one_run_audit(
-        run,
-        request,
-        replace(MODEL, epsilon=0.4, delta=1e-6),
-        guesses=24,
-        canaries="dirac",
-    )
-    assert audit.tested[0] == 0.8
-    assert audit.verdict == "consistent"
-    assert audit.negative_control.correct == 24
-    assert "tested: inclusion of one record (ε=0.8" in str(audit)
-    assert "correct 24 of 24" in str(audit)
-
-
-def test_one_run_refutes_a_network_that_forgets_nothing(monkeypatch):
-    run = tall()
-    monkeypatch.setattr(
-        MeanModelVariant,
-        "correct",
-        lambda p, run, *rest: replace(
-            RIGHT(p, run, *rest), rows=run.state.params.double(), distance=0.0
-        ),
-    )
-    request = ForgetRequest.samples(peer=1, indices=range(39))
-    audit = one_run_audit(
-        run,
-        request,
-        replace(MODEL, epsilon=0.4, delta=1e-6),
-        guesses=24,
-        canaries="dirac",
-    )
-    assert audit.verdict == "refuted"
-
-
 RIGHT = MeanModelVariant.correct
-
-
-def test_one_run_needs_some_canaries(run):
-    with pytest.raises(InvalidForgetSetError, match="at least 4 samples of one peer"):
-        one_run_audit(run, REQUEST, MODEL)
 
 
 @pytest.mark.matrix(cover=())

@@ -53,8 +53,8 @@ def replicas(request=SOME, protocol=RrDu, **fields):
     [
         (SOME, {}),
         (PEER, {}),
-        (PEER, {"clip_norm": 0.3, "relearning": "plain"}),
-        (SOME, {"optimizer": "adam", "natural_visit": "noisy"}),
+        (PEER, {"relearning": "plain"}),
+        (SOME, {"optimizer": "adam"}),
     ],
 )
 def test_batched_walks_are_the_single_walks(forgotten, fields):
@@ -94,27 +94,15 @@ class Subclass(RrDu):
     pass
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"alignment": "corrected"},
-        {"alignment": "lightweight", "clip_norm": 1.0},
-        {"radius": 0.01},
-        {"visit_noise_std": 0.1},
-        {"max_visits": 2},
-        {"natural_visit": "relay"},
-        {"protocol": Subclass},
-    ],
-)
-def test_other_steps_are_not_batched(fields):
-    worlds, params = replicas(**fields)
+def test_the_steps_of_a_subclass_are_not_batched():
+    worlds, params = replicas(protocol=Subclass)
     with mock.patch.object(Token, "travel_together", side_effect=AssertionError):
         assert worlds.unlearned_together(params, TREES) is None
 
 
 def test_a_protocol_that_departs_from_the_batch_is_executed_for_every_replica():
     worlds, params = replicas(restart_probability=0.5)
-    with mock.patch.object(Token, "visit_requester"):  # a fault that a batch bypasses
+    with mock.patch.object(Token, "step"):  # a fault that a batch bypasses
         alone = torch.stack(list(map(worlds.unlearned, params, TREES)))
         seen = replica_runner.map_replicas(
             "", worlds.unlearned, params, TREES, together=worlds.unlearned_together
@@ -141,7 +129,7 @@ def test_an_audit_walks_alone_twice_and_trains_once_for_two_protocols():
     with (
         mock.patch.object(replica_cache, "retrain_replicas_from_scratch", train),
         mock.patch.object(
-            Token, "travel", autospec=True, side_effect=Token.travel
+            Token, "walk", autospec=True, side_effect=Token.walk
         ) as travel,
     ):
         audit_epsilon(run, SOME, RrDu(hops=5), **options)

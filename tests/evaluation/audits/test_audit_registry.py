@@ -16,7 +16,6 @@ from dfl_unlearn import (
     OutputPerturbation,
     PeerData,
     PeerState,
-    RrDu,
     SimulationConfig,
     audit_epsilon,
     audits,
@@ -181,7 +180,7 @@ def test_an_unregistered_subclass_has_the_audit_of_its_base_class(run):
 @pytest.mark.parametrize(
     ("protocol", "remedy"),
     [
-        (RrDu(certify="transcript"), "set certify='retrain'"),
+        ("lamri2026", "audits exist for"),
         (AtPeer(method="fine-tune"), "use the method r2d"),
     ],
 )
@@ -197,4 +196,7 @@ def test_every_protocol_that_can_certify_has_an_entry():
         if (entry := unlearners.get(name)).__module__.startswith("dfl_unlearn.")
         and (support_of(entry()).claim == "certified" or name == "at-peer")
     }
-    assert certifying == {name for name in audits if name in unlearners}
+    versions = {"wu2026", "own-models"}  # subclasses, which the base's entry audits
+    assert certifying - versions == {name for name in audits if name in unlearners} - {
+        "at-peer"
+    }

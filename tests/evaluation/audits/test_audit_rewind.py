@@ -16,7 +16,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.audit import audit_epsilon, one_run_audit
+from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
@@ -189,6 +189,3 @@ def test_what_has_no_such_certifier_is_refused(run):
     gone = run.replaced(data=run.data.without(ForgetRequest.samples(0, indices=[9])))
     refused(gone, METHOD, "1 samples removed")
     refused(replace(run, record=None), METHOD, "a run with a record, got none")
-    four = ForgetRequest.samples(peer=0, indices=[0, 1, 2, 3], request_id="r0")
-    with pytest.raises(UnsupportedRequestError, match="do not use a one-run audit"):
-        one_run_audit(run, four, AtPeer(method=METHOD))

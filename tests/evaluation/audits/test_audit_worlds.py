@@ -32,39 +32,19 @@ from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 RESIDUAL = RecordPlan(parts=frozenset({"training_residual"}))
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
-OWN = {"noise_placement": "independent", "influence_weights": "uniform"}
-STACK = {
-    "target": "dsgd_fixed_point",
-    "curvature": "linearized_gossip",
-    "noise_placement": "independent",
-}
 
 PROTOCOLS = {
     "model": NewtonFisher(recovery_rounds=3),
-    "own": NewtonFisher(residual_cap=2.0, **OWN),
-    "own release": NewtonFisher(
-        residual_cap=2.0, scope="release", recovery_rounds=0, **OWN
-    ),
     "correction": NewtonFisher(
         noise_placement="broadcast_correction",
-        influence_weights="uniform",
         scope="release",
         residual_cap=2.0,
         recovery_rounds=0,
     ),
-    "stack": NewtonFisher(**STACK),
-    "averaged": NewtonFisher(dissemination="gossip_average"),
-    "aligned": NewtonFisher(
-        noise_placement="independent",
-        influence_weights="uniform",
-        residual_cap=0.5,
-        align_to=0.01,
-    ),
+    "aligned": NewtonFisher.preset("own-models", residual_cap=0.5, align_to=0.01),
     "fine-tune": FineTune(epsilon=1.0, rounds=40, residual_cap=1.0),
-    "token": RrDu(hops=12, residual_cap=2.0),
-    "token of corrected steps": RrDu(
-        hops=12, residual_cap=2.0, alignment="corrected", optimizer="adam"
-    ),
+    "token": RrDu(hops=12, relearning="plain"),
+    "token with Adam": RrDu(hops=12, relearning="plain", optimizer="adam"),
 }
 
 
@@ -78,19 +58,11 @@ def l6_run(rate=0.3, rounds=60, **changes):
 class TheirNoise(RngTree):
     """Gives the certifier the very normal numbers that the protocol would draw."""
 
-    separate: bool = False
-
     def normal(self, shape, purpose, **key):
         if purpose != "audit":
             return super().normal(shape, purpose, **key)
         key |= {"who": 1}
-        if not self.separate:
-            return super().normal(shape, "unlearn-noise", **key)
-        rows = [
-            super(TheirNoise, self).normal(shape[1:], "unlearn-noise", draw=i, **key)
-            for i in range(shape[0])
-        ]
-        return torch.stack(rows)
+        return super().normal(shape, "unlearn-noise", **key)
 
 
 @pytest.mark.matrix
@@ -105,7 +77,7 @@ def test_from_the_target_the_protocol_is_its_certifier(name, dtype):
         run = l6_run(dtype=dtype, local=local)
     worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
     target = worlds.target.rows
-    tree = TheirNoise("audit/0/x", separate=name in ("own", "own release", "aligned"))
+    tree = TheirNoise("audit/0/x")
     theirs = worlds.unlearned(target, tree)
     ours = worlds.noised_release(target[None], worlds.claim.noise_std, [tree])[0]
     # In float32 the token starts from a rounded target.
@@ -113,21 +85,6 @@ def test_from_the_target_the_protocol_is_its_certifier(name, dtype):
     torch.testing.assert_close(ours, theirs, rtol=close, atol=close)
     bare = worlds.models_at_release(target, ZeroNoiseTree("audit/0/x"))
     assert worlds.shift(bare) < (1e-12 if dtype == "float64" else 1e-6)
-
-
-def test_a_requester_that_corrects_alone_stays_within_its_cap():
-    run = l6_run()
-    protocol = NewtonFisher(scope="view_joint", curvature="local", residual_cap=2.0)
-    worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
-    rows = worlds.models_at_release(run.state.params, ZeroNoiseTree("audit/0/x"))
-    assert 0 < worlds.shift(rows) <= 2.0
-    seen = worlds.unlearned(run.state.params, RngTree("audit/0/x"))
-    assert seen.shape == (12, 4)
-    assert worlds.noised_release(rows[None], 1.0, [RngTree("audit/0/y")]).shape == (
-        1,
-        12,
-        4,
-    )
 
 
 @pytest.mark.parametrize("normalization", ["fixed", "local_mean"])
@@ -213,14 +170,8 @@ def test_what_claims_nothing_or_has_no_target_is_refused():
         build_audit_experiment(AuditSetting.of(other, REQUEST), NewtonFisher())
 
 
-def test_a_token_that_stays_is_seen_where_it_is():
-    worlds = build_audit_experiment(
-        AuditSetting.of(l6_run(), REQUEST), RrDu(hops=40, residual_cap=2.0)
-    )
+def test_a_token_is_seen_at_some_of_its_hops():
+    worlds = build_audit_experiment(AuditSetting.of(l6_run(), REQUEST), RrDu(hops=40))
     tree = RngTree("audit/0/y")
     path = worlds.unlearned(worlds.target.rows, tree)
     assert path.shape == (12, 4)
-    cut = RrDu(hops=40, residual_cap=2.0, max_visits=1, restart_probability=0.9)
-    ended = build_audit_experiment(AuditSetting.of(l6_run(), REQUEST), cut)
-    path = ended.unlearned(worlds.target.rows, tree)
-    assert torch.equal(path[-1], path[-2])

@@ -71,8 +71,8 @@ def stored(case):
         ({}, {}),
         ({}, {"solver": "newton"}),
         ({}, {"scope": "view_joint"}),
-        ({}, {"curvature": "local", "residual_cap": 5.0}),
-        ({}, {"assume_stationary": True, "noise_placement": "independent"}),
+        ({}, {"curvature": "kfac", "residual_cap": 5.0}),
+        ({}, {"assume_stationary": True}),
         ({"training": LOSSY}, {}),
         (MLP, {}),
         (MLP, {"curvature": "diag_fisher", "damping": 1.0}),
@@ -129,7 +129,7 @@ def test_only_settings_of_the_noise_and_the_recovery_share(tmp_path, solves):
     run = load_run(case)
     request = load_outcomes(run)[0].request
     index = TrainingIndex(cases=str(case.parent), occasion="")
-    same = {"epsilon": 3, "delta": 1e-6, "calibration": "rdp", "recovery_rounds": 0}
+    same = {"epsilon": 3, "delta": 1e-6, "recovery_rounds": 0}
     other = {
         "residual_cap": 0.01,
         "damping": 1e-6,

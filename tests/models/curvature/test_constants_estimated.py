@@ -2,7 +2,6 @@
 
 from itertools import pairwise
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -10,11 +9,9 @@ from torch import nn
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,
     estimate_smoothness,
-    proven_smoothness,
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
@@ -99,10 +96,7 @@ def test_what_is_proven_is_never_below_an_estimate():
     data = datasets.build("digits").train
     part = TensorBatch(data.inputs[:200], data.labels[:200])
     model = models.build("logistic", input_shape=(64,), num_classes=10, l2=0.1)
-    weights = np.full(200, 1 / 200)
-    proven = proven_smoothness(
-        Objective(model=model, inputs=part.inputs, labels=part.labels, weights=weights)
-    )
+    proven = model.constants(radius=8.1)["smoothness"].value
     theta = torch.stack([model.init(RngTree(i)) for i in range(3)])
     found = estimate_smoothness(model, theta, part, rng=RNG, iterations=20)
     assert 0.1 < found.value < proven

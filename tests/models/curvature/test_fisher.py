@@ -1,4 +1,4 @@
-"""Fisher information as diagonal, blocks and Kronecker factors, against hand-made."""
+"""Fisher information as diagonal and Kronecker factors, against hand-made."""
 
 import numpy as np
 import pytest
@@ -7,13 +7,7 @@ from networks import blobs
 from oracles import curvature as oracle
 from torch import nn
 
-from dfl_unlearn.errors import NonPositiveCurvatureError, UnsupportedModelError
-from dfl_unlearn.models.curvature.block_fisher import (
-    BlockFisher,
-    check_block_sizes,
-    layer_blocks,
-    single_block,
-)
+from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.kfac import KfacFisher
 from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
@@ -72,57 +66,6 @@ def inverse_of(operator, size):
 # --- whole and by layers ---------------------------------------------------------
 
 
-@pytest.mark.parametrize("law", ["data", "model"])
-def test_the_dense_fisher_is_the_sum_of_outer_products(law):
-    model = mlp()
-    theta = start(model)
-    found = BlockFisher.at(
-        objective_of(model), theta, damping=0.2, labels=law, blocks=single_block(model)
-    )
-    expected = oracle.fisher(
-        network_of(model, theta), ROWS.numpy(), LABELS.tolist(), weights(), law
-    ) + SHIFT * np.eye(model.size)
-    np.testing.assert_allclose(matrix_of(found, model.size), expected, atol=1e-13)
-    inverse = np.linalg.inv(expected)
-    np.testing.assert_allclose(inverse_of(found, model.size), inverse, rtol=1e-9)
-    assert found.num_floats == model.size**2
-    kept = int((weights() > 0).sum())
-    assert found.rows == kept * (1 if law == "data" else 3)
-
-
-def test_a_block_per_layer_keeps_the_layers_and_drops_what_is_between():
-    model = mlp()
-    theta = start(model)
-    blocks = layer_blocks(model)
-    assert [(b.begin, b.end) for b in blocks] == [(0, 28), (28, 53), (53, 71)]
-    found = BlockFisher.at(objective_of(model), theta, damping=0.2)
-    whole = oracle.fisher(
-        network_of(model, theta), ROWS.numpy(), LABELS.tolist(), weights(), "model"
-    ) + SHIFT * np.eye(model.size)
-    expected = np.zeros_like(whole)
-    for b in blocks:
-        expected[b.begin : b.end, b.begin : b.end] = whole[
-            b.begin : b.end, b.begin : b.end
-        ]
-    np.testing.assert_allclose(matrix_of(found, model.size), expected, atol=1e-13)
-    inverse = np.linalg.inv(expected)
-    np.testing.assert_allclose(inverse_of(found, model.size), inverse, rtol=1e-9)
-    assert found.num_floats == 28**2 + 25**2 + 18**2
-
-
-@pytest.mark.parametrize("kind", ["logistic", "binary", "ridge"])
-def test_the_true_fisher_of_a_linear_model_is_its_hessian(kind):
-    labels = {"logistic": LABELS, "binary": LABELS % 2, "ridge": LABELS.double()}[kind]
-    classes = {"logistic": 3, "binary": 2, "ridge": 0}[kind]
-    name = "linear" if kind == "ridge" else "logistic"
-    model = models.build(name, input_shape=(6,), num_classes=classes, l2=0.03)
-    objective = Objective(model=model, inputs=ROWS, labels=labels, weights=weights())
-    theta = start(model)
-    found = BlockFisher.at(objective, theta, damping=0.2)
-    hessian = matrix_of(objective.hessian(theta, damping=0.2), model.size)
-    np.testing.assert_allclose(matrix_of(found, model.size), hessian, atol=1e-13)
-
-
 @pytest.mark.parametrize("kind", ["mlp", "logistic", "binary", "ridge"])
 def test_the_empirical_diagonal_is_that_of_the_dense_one(kind):
     labels = {"binary": LABELS % 2, "ridge": LABELS.double()}.get(kind, LABELS)
@@ -151,35 +94,13 @@ def test_the_labels_of_a_row_share_its_weight():
     np.testing.assert_allclose(sum(share for _, share in pairs), 1.0, rtol=1e-14)
 
 
-def test_a_block_that_is_too_large_names_the_layer():
-    model = mlp(hidden=(600,))
-    with pytest.raises(UnsupportedModelError, match=r"layer '1' .* got 4200; use"):
-        check_block_sizes(layer_blocks(model))
-    with pytest.raises(UnsupportedModelError, match=r"a dense block .* got 6003"):
-        BlockFisher.at(
-            objective_of(model),
-            start(model),
-            damping=0.1,
-            labels="data",
-            blocks=single_block(model),
-        )
-
-
-def test_a_singular_block_without_damping_is_refused():
-    with pytest.raises(NonPositiveCurvatureError, match="set damping > 0"):
-        BlockFisher.at(objective_of(mlp(l2=0.0)), start(mlp()), damping=0.0)
-
-
 def test_a_loss_of_ones_own_has_no_labels_to_draw():
     model = FlatModel.from_module(
         nn.Linear(6, 3), lambda z, y: z.square().sum(1), l2=0.1, start="fresh"
     )
     objective = objective_of(model)
     with pytest.raises(UnsupportedModelError, match="got 'custom'"):
-        BlockFisher.at(objective, start(model), damping=0.0)
-    with pytest.raises(UnsupportedModelError, match="got 'custom'"):
         KfacFisher.at(objective, start(model), damping=0.0)
-    assert BlockFisher.at(objective, start(model), damping=0.0, labels="data").rows
 
 
 # --- Kronecker factors -----------------------------------------------------------

@@ -5,14 +5,13 @@ import pytest
 import torch
 from networks import blobs, l6_data, logistic4
 
-from dfl_unlearn.errors import NonPositiveCurvatureError, SolverDivergedError
-from dfl_unlearn.models.curvature.inverse_hessian_solvers import lissa, woodbury_solve
+from dfl_unlearn.errors import NonPositiveCurvatureError
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import woodbury_solve
 from dfl_unlearn.models.curvature.newton import descend
 from dfl_unlearn.models.curvature.objective_and_operators import (
     EmpiricalFisher,
     Objective,
 )
-from dfl_unlearn.models.curvature.smoothness import proven_smoothness
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -42,46 +41,6 @@ def objective_of(name="logistic", classes=3, weights=None, **fields):
     )
 
 
-# --- lissa -----------------------------------------------------------------------
-
-
-def test_the_series_is_the_truncated_neumann_sum():
-    a = np.array([[2.0, 0.5], [0.5, 1.0]])
-    b = np.array([1.0, -2.0])
-    found = lissa(lambda run, step: Matrix(a), torch.from_numpy(b), scale=3.0, steps=7)
-    power, total = np.eye(2), np.zeros(2)
-    for _ in range(8):
-        total += power @ b / 3.0
-        power = power @ (np.eye(2) - a / 3.0)
-    np.testing.assert_allclose(found.x, total, rtol=1e-13)
-    short = np.linalg.solve(a, power @ b)
-    np.testing.assert_allclose(found.x + torch.from_numpy(short), np.linalg.solve(a, b))
-    assert (found.iterations, found.residuals) == (7, ())
-
-
-def test_runs_are_averaged_and_told_apart():
-    asked = []
-
-    def part(run, step):
-        asked.append((run, step))
-        return Matrix([[1.0 + run]])
-
-    b = torch.ones(1, dtype=torch.float64)
-    found = lissa(part, b, scale=2.0, steps=200, runs=2)
-    assert float(found.x) == pytest.approx((1 + 1 / 2) / 2, rel=1e-12)
-    assert asked == [(run, step) for run in range(2) for step in range(200)]
-    assert found.iterations == 400
-
-
-@pytest.mark.parametrize("a", [[[-0.5]], [[4.5]]])
-def test_a_series_that_grows_is_an_error(a):
-    """An eigenvalue below 0, or above twice the scale."""
-    b = torch.ones(1, dtype=torch.float64)
-    with pytest.raises(SolverDivergedError, match="got 2 and growth by"):
-        lissa(lambda run, step: Matrix(a), b, scale=2.0, steps=100)
-    lissa(lambda run, step: Matrix([[3.9]]), b, scale=2.0, steps=100)
-
-
 @pytest.mark.statistical
 def test_batches_have_the_objective_as_their_mean():
     """Rows as often as their weights say: 20 000 of them, within 5 standard errors."""
@@ -101,31 +60,6 @@ def test_batches_have_the_objective_as_their_mean():
 
 
 # --- proven smoothness -------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("name", "classes"), [("logistic", 3), ("logistic", 2), ("linear", 0)]
-)
-@pytest.mark.parametrize("bias", [True, False])
-def test_smoothness_bounds_every_batch_at_every_point(name, classes, bias):
-    weights = np.random.default_rng(4).random(len(DATA.store)) / 10
-    objective = objective_of(name, classes, weights, l2=0.07, bias=bias)
-    bound = proven_smoothness(objective)
-    size = objective.model.size
-    largest = 0.0
-    for k in range(5):
-        theta = 2 * RngTree(k).normal((size,), "method")
-        for part in (objective, objective.batch(RngTree(k).numpy("method"), 1)):
-            operator = part.hessian(theta)
-            dense = torch.stack([operator @ e for e in torch.eye(size).double()])
-            largest = max(largest, float(torch.linalg.eigvalsh(dense).max()))
-    assert largest <= bound * (1 + 1e-12)
-    if name == "linear":
-        assert largest > 0.1 * bound  # of some use
-
-
-def test_nothing_is_proven_of_a_network():
-    assert proven_smoothness(objective_of("mlp", hidden=(4,))) is None
 
 
 # --- steps that are searched along -------------------------------------------------

@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 DATA = blobs([12, 9, 9, 10])
 TOLD = NewtonFisher(disclose_m=True)
-WALK = RrDu(residual_cap=0.5, delta0="assumed", hops=40, disclose_m=True)
+WALK = RrDu(public_radius=0.25, hops=40, disclose_m=True)
 CHOSEN = ForgetRequest.samples(peer=1, indices=[3], adaptive=True)
 
 

@@ -23,9 +23,7 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InsecureNoiseError,
-    InvalidArgumentError,
     InvalidHyperparameterError,
-    MissingRecordError,
     PrivacyBudgetExceededError,
 )
 from dfl_unlearn.models.zoo import models
@@ -41,8 +39,7 @@ CONFIG = SimulationConfig(
 )
 REQUEST = ForgetRequest.samples(peer=2, indices=[0, 4, 5])
 OTHER = ForgetRequest.samples(peer=2, indices=[1, 2])
-WALK = RrDu(hops=60, residual_cap=8.0, noise_mode="secure")
-VISITS = replace(WALK, alignment="lightweight", clip_norm=1.0)
+WALK = RrDu(hops=60, public_radius=4.0, relearning="plain", noise_mode="secure")
 RDP = gaussian_noise_std(1.0, 1e-5, 1.0, method="rdp")
 
 
@@ -126,10 +123,10 @@ def test_the_start_of_a_secure_walk_lies_on_its_grid(run, monkeypatch):
         return project_ball_(theta, radius)
 
     monkeypatch.setattr(
-        "dfl_unlearn.unlearning.protocols.rr_du.variants.project_ball_", watched
+        "dfl_unlearn.unlearning.protocols.rr_du.noised_start.project_ball_", watched
     )
     (entry,) = unlearn(run, REQUEST, WALK).ledger.entries
-    (start,) = seen
+    _, start = seen
     assert whole_steps(start, entry.mechanism.grid)
     assert not whole_steps(run.state.mean(), entry.mechanism.grid)
 
@@ -142,45 +139,12 @@ def test_secure_noise_is_never_the_same_twice(run):
     assert torch.equal(first, second)
 
 
-@pytest.mark.parametrize("certify", ["retrain", "transcript"])
-def test_secure_visits_share_the_budget(run, certify):
-    outcome = unlearn(run, REQUEST, replace(VISITS, certify=certify))
-    certificate = outcome.certificate
-    # A transcript is no claim of unlearning, so its epsilon is nominal.
-    claimed = certify == "retrain"
-    assert (certificate.epsilon if claimed else certificate.nominal_epsilon) == 1.0
-    entries = outcome.ledger.entries
-    visits = int(outcome.info["visits"]) - 1
-    assert len(entries) == visits + claimed > 2
-    spent = outcome.ledger.epsilon("peer:2", "public", 1e-5)
-    assert 1 - 1e-6 < spent <= 1.0 if claimed else spent == float("inf")
-    rho = [entry.mechanism.rho for entry in entries]
-    if claimed:
-        assert rho[0] == pytest.approx(sum(rho[1:]), rel=1e-8)
-    # What the certificate shows is one release as costly as all.
-    shown = certificate.sensitivity / certificate.noise_std
-    assert shown**2 / 2 == pytest.approx(sum(rho), rel=1e-12)
-    composed = sum(entry.curve.values for entry in entries)
-    assert certificate.rdp == pytest.approx(composed, rel=1e-12)
-
-
-def test_a_given_noise_is_taken_as_it_is(run):
-    outcome = unlearn(run, REQUEST, replace(WALK, release_noise_std=50.0))
-    certificate = outcome.certificate
-    assert certificate.noise_std == 50.0
-    curve = outcome.ledger.spent("peer:2", "public")
-    assert certificate.epsilon == curve.to_epsilon(1e-5).epsilon
-    silent = unlearn(run, REQUEST, replace(WALK, release_noise_std=0.0)).certificate
-    assert (silent.status, silent.noise_mode) == ("heuristic", "simulated")
-    assert "noise of the start" in by_name(silent)
-
-
 def test_secure_requests_add_up_by_renyi_orders(run):
     """Where training's record is kept, later releases tell of earlier rows again."""
     first = unlearn(run, REQUEST, WALK)
     after = replace(first.as_run(), record=run.record)
     for mode, accountant in (("secure", "rdp"), ("simulated", "exact_gaussian")):
-        walk = replace(WALK, delta0="assumed", noise_mode=mode)
+        walk = replace(WALK, noise_mode=mode)
         second = unlearn(after, OTHER, walk)
         certificate = second.certificate
         assert (certificate.noise_mode, certificate.accountant) == (mode, accountant)
@@ -195,39 +159,14 @@ def test_a_budget_refuses_secure_noise_by_its_own_cost(run):
         unlearn(fresh, REQUEST, protocol)
 
     allowed(1.0, WALK)
-    given = replace(WALK, release_noise_std=50.0)
-    cost = unlearn(run, REQUEST, given).certificate.epsilon
-    allowed(cost * (1 + 1e-9), given)
     with pytest.raises(PrivacyBudgetExceededError, match="Nothing was sent"):
-        allowed(cost * 0.999, given)
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"segment_subsampling": 0.5, "alignment": "lightweight", "clip_norm": 1.0},
-        {"calibration": "lamri_view", "clip_norm": 1.0},
-    ],
-)
-def test_secure_noise_beside_draws_from_the_seed_is_refused(changes):
-    with pytest.raises(
-        InvalidHyperparameterError, match=r"noise_mode: .* got 'secure'"
-    ):
-        replace(WALK, **changes)
-    with pytest.raises(InvalidArgumentError, match=r"noise_mode: .* got 'device'"):
-        replace(WALK, noise_mode="device")
+        allowed(0.999, WALK)
 
 
 def test_secure_noise_after_simulated_noise_is_refused(run):
     first = unlearn(run, REQUEST, replace(WALK, noise_mode="simulated"))
     with pytest.raises(InsecureNoiseError, match=r"request r1, got 'secure' .* \(r0\)"):
-        unlearn(first.as_run(), OTHER, replace(WALK, residual_cap=None))
-
-
-def test_a_kept_record_does_not_bound_the_models_after_a_request(run):
-    after = replace(unlearn(run, REQUEST, WALK).as_run(), record=run.record)
-    with pytest.raises(MissingRecordError, match="training_residual"):
-        unlearn(after, OTHER, WALK)
+        unlearn(first.as_run(), OTHER, WALK)
 
 
 # --- newton-fisher -------------------------------------------------------------------
@@ -235,12 +174,6 @@ def test_a_kept_record_does_not_bound_the_models_after_a_request(run):
 EXACT = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 MODEL = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.1)
 NEWTON = NewtonFisher(noise_mode="secure", recovery_rounds=0)
-STACK = replace(
-    NEWTON,
-    target="dsgd_fixed_point",
-    curvature="linearized_gossip",
-    noise_placement="independent",
-)
 FROM_ONE = ForgetRequest.samples(peer=1, indices=[0, 4])
 FROM_ONE_MORE = ForgetRequest.samples(peer=1, indices=[1])
 
@@ -262,59 +195,31 @@ def full_run():
 
 
 @pytest.mark.parametrize(
-    ("protocol", "releases", "seen"),
+    "protocol",
     [
-        (NEWTON, 1, 1),
-        (OneShotNewton(noise_mode="secure", residual_cap=0.5), 1, 1),
-        (replace(NEWTON, scope="release"), 1, 1),
-        (replace(NEWTON, noise_placement="independent", residual_cap=5.0), 5, 5),
-        (
-            replace(
-                NEWTON,
-                noise_placement="independent",
-                scope="release",
-                residual_cap=5.0,
-            ),
-            5,
-            1,
-        ),
-        (
-            replace(NEWTON, scope="view_joint", curvature="local", residual_cap=50.0),
-            1,
-            1,
-        ),
-        (STACK, 1, 1),
+        NEWTON,
+        OneShotNewton(noise_mode="secure", residual_cap=0.5),
+        replace(NEWTON, scope="release"),
+        replace(NEWTON, scope="view_joint"),
     ],
-    ids=[
-        "model",
-        "one-shot",
-        "one model",
-        "independent",
-        "one of them",
-        "view",
-        "stack",
-    ],
+    ids=["model", "one-shot", "one model", "view"],
 )
-def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
-    exact_run, full_run, protocol, releases, seen
-):
-    stacked = protocol is STACK
-    run = full_run if stacked else exact_run
-    outcome = unlearn(run, FROM_ONE, protocol)
+def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(exact_run, protocol):
+    outcome = unlearn(exact_run, FROM_ONE, protocol)
     certificate, entries = outcome.certificate, outcome.ledger.entries
     assert certificate.status == "certified"
     assert (certificate.noise_mode, certificate.numerics) == ("secure", "grid")
     assert (certificate.accountant, certificate.epsilon) == ("rdp", 1.0)
-    assert len(entries) == releases
+    assert len(entries) == 1
     mechanism = entries[0].mechanism
     assert whole_steps(outcome.state.params, mechanism.grid)
-    together = seen * rdp_curve_of(mechanism)
+    together = rdp_curve_of(mechanism)
     assert certificate.rdp == pytest.approx(together.values, rel=1e-12)
     assert 1 - 1e-6 < together.to_epsilon(1e-5).epsilon <= 1.0
-    numbers = run.model.size * (5 if stacked else 1)
+    numbers = exact_run.model.size
     shift = 1.01 * protocol.residual_cap + mechanism.grid * math.sqrt(numbers)
     assert mechanism.sensitivity == pytest.approx(shift, rel=1e-12)
-    assert certificate.sensitivity == pytest.approx(shift * math.sqrt(seen), rel=1e-12)
+    assert certificate.sensitivity == pytest.approx(shift, rel=1e-12)
     assert certificate.noise_std == pytest.approx(
         RDP * certificate.sensitivity, rel=1e-8
     )
@@ -379,7 +284,7 @@ def test_secure_corrections_add_up_by_renyi_orders(exact_run, policy):
 
 
 def test_fine_tuning_after_secure_noise_is_charged_for_itself(full_run):
-    first = unlearn(full_run, FROM_ONE, STACK)
+    first = unlearn(full_run, FROM_ONE, NEWTON)
     protocol = FineTune(rounds=50, epsilon=1.0, residual_cap=10.0)
     second = unlearn(first.as_run(), FROM_ONE_MORE, protocol)
     certificate = second.certificate
@@ -406,8 +311,6 @@ def test_a_heuristic_release_with_secure_noise_claims_nothing(exact_run):
             {"noise_placement": "broadcast_correction", "scope": "release"},
             r"noise_placement: .* got 'broadcast_correction'; .* bits reveal",
         ),
-        ({"calibration": "classic", "epsilon": 0.5}, r"calibration: .* got 'classic'"),
-        ({"calibration": "oracle_residual"}, r"calibration: .* got 'oracle_residual'"),
     ],
 )
 def test_what_secure_noise_does_not_fit_is_refused(changes, message):

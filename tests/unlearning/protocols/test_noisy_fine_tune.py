@@ -7,14 +7,16 @@ import torch
 from torch import nn
 from worlds import REQUEST, trained, watching
 
-from dfl_unlearn import ForgetRequest, RrDu, SimulationConfig, simulate, unlearn
+from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import InvalidHyperparameterError, SensitivityUnprovenError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
-from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import (
+    initial_parameters,
+)
 
 
 @pytest.fixture(scope="module")
@@ -108,5 +110,5 @@ def test_weights_that_were_trained_elsewhere_are_no_public_centre(run):
     for one in brought, later:
         outcome = unlearn(one, REQUEST, NoisyFineTune(noise_std=1e-6, rounds=0))
         assert outcome.state.params.abs().max() < 1e-4
-        assert NearInitialVariant(RrDu(), one).initial.abs().max() < 1
+        assert initial_parameters(one).abs().max() < 1
     assert run.replaced(model=model).untrained_model is model

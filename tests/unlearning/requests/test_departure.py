@@ -56,13 +56,8 @@ PROTOCOLS = {
     "fine-tune": "fine-tune",
     "descent": FineTune(epsilon=50.0, residual_cap=500.0),
     "newton": "newton-fisher",
-    "stack": NewtonFisher(
-        target="dsgd_fixed_point",
-        noise_placement="independent",
-        curvature="linearized_gossip",
-    ),
-    "pushed": RrDu(hops=20, dissemination="push"),
-    "averaged": RrDu(hops=20, dissemination="gossip_average"),
+    "own-models": "own-models",
+    "token": RrDu(hops=20),
     "at-peer": AtPeer(method="gradient-ascent", gossip_rounds=2),
 }
 

@@ -38,7 +38,7 @@ CONFIG = SimulationConfig(
     record=RecordPlan.for_protocols(RrDu),
 )
 NEWTON = NewtonFisher(disclose_m=True)
-WALK = RrDu(residual_cap=0.5, delta0="assumed", hops=60, disclose_m=True)
+WALK = RrDu(public_radius=0.25, hops=60, disclose_m=True)
 THREE = [
     ForgetRequest.samples(peer=1, indices=[0, 4], request_id="mine"),
     ForgetRequest.samples(peer=1, indices=[1]),

@@ -477,12 +477,10 @@ def test_retraining_starts_when_all_were_told_and_names_who_left():
     ("protocol", "match"),
     [
         ("noisy-fine-tune", "whose ε has no proof for them; use retrain"),
-        (NewtonFisher(scope="view_joint", curvature="local"), "scope: must be 'joint'"),
-        (NewtonFisher(dissemination="gossip_average"), "set dissemination='tree'"),
-        (RrDu(dissemination="gossip_average"), "set dissemination='tree'"),
+        (NewtonFisher(scope="view_joint"), "scope: must be 'joint'"),
         (NewtonFisher(state_policy="secret_state"), "state_policy: must be"),
         (
-            NewtonFisher(noise_placement="independent"),
+            "own-models",
             "noise_placement: must be 'broadcast_model'",
         ),
     ],
@@ -493,7 +491,7 @@ def test_what_takes_every_peer_to_be_there_is_refused(protocol, match):
         unlearn(run, asked(), protocol)
 
 
-@pytest.mark.parametrize("how", ["tree", "flood", "push"])
+@pytest.mark.parametrize("how", ["tree", "flood"])
 def test_every_way_of_handing_out_reaches_all(how):
     run = ring(6, plan_of(models=[MessageLoss(p=0.2)], patience=500))
     outcome = unlearn(run, asked(), NewtonFisher(dissemination=how))

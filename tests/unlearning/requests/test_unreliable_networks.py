@@ -256,7 +256,7 @@ def test_retraining_lets_no_departed_owner_relay():
 
 @pytest.mark.parametrize(
     "protocol",
-    [dfl.NewtonFisher(curvature="local"), dfl.RrDu(residual_cap=9.0), "fine-tune"],
+    [dfl.NewtonFisher(assume_stationary=True), "fed-quit", "fine-tune"],
 )
 def test_what_needs_the_departed_owner_is_refused(protocol):
     with pytest.raises(UnsupportedRequestError, match="use retrain"):

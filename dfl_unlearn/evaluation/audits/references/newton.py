@@ -6,8 +6,6 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
-from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
@@ -23,7 +21,6 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.training.curvature_statistics import statistics_kind
 from dfl_unlearn.tracing.independent_trainings import continue_replicas
-from dfl_unlearn.unlearning.certificates.correction_weights import correction_weights
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
 
@@ -32,7 +29,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNew
 class NewtonExperiment(ReplicatedExperiment):
     """Newton correction, compared with the exact target under the same noise."""
 
-    first = False
+    stacked, sources, first = False, 1, False
 
     def __init__(
         self,
@@ -46,29 +43,11 @@ class NewtonExperiment(ReplicatedExperiment):
         """
         self.setting, self.protocol, self._instead = setting, protocol, instead
         self.target = minimizer_or_fixed_point(
-            setting.without, setting.kept, stacked=protocol.stacked
+            setting.without, setting.kept, stacked=False
         )
         self.claim = run_once_for_guarantee(setting, instead or protocol)
-        self.stacked = protocol.stacked
         self.single = protocol.scope == "release"
-        own = protocol.noise_placement == "independent"
-        self.sources = setting.run.topology.n if own else 1
         self.scales = torch.ones(setting.run.topology.n, dtype=torch.float64)
-        # Gossip averages leave every peer with a public multiple of one model.
-        self._held = torch.ones_like(self.scales)
-        if protocol.noise_placement == "broadcast_model":
-            held = multiples_after_broadcast(
-                setting.run.topology, setting.request.requester, protocol.dissemination
-            )
-            self._held = torch.from_numpy(held)
-        if protocol.noise_placement == "broadcast_correction":
-            run = setting.run
-            kept = network_objective(run.model, setting.kept, run.config.peer_weighting)
-            how = protocol.influence_weights
-            found = correction_weights(
-                how, run, setting.request, kept, run.state.mean(), run.rng
-            )
-            self.scales = torch.from_numpy(found)
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models at the release, and after the recovery rounds."""
@@ -84,13 +63,10 @@ class NewtonExperiment(ReplicatedExperiment):
     ) -> Tensor:
         """Return noised models, and the models after the recovery rounds."""
         setting, protocol = self.setting, self.protocol
-        _, n, p = starts.shape
-        common = protocol.noise_placement != "independent"
         noise = reference_noise(
-            (1 if common else n, p), noise_std, trees, setting.request.request_id
+            (1, starts.shape[2]), noise_std, trees, setting.request.request_id
         )
-        rows = self._held[:, None] * (starts + self.scales[:, None] * noise)
-        rows = rows.to(setting.run.config.torch_dtype)
+        rows = (starts + noise).to(setting.run.config.torch_dtype)
         if protocol.recovery_rounds == 0:
             return rows.double()
         after = continue_replicas(
@@ -106,8 +82,7 @@ class NewtonExperiment(ReplicatedExperiment):
     def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models before the recovery rounds."""
         bare = replace(self.protocol, recovery_rounds=0)
-        rows = self._run_protocol(in_float64(self.setting), bare, params, tree)
-        return rows / self._held[:, None]
+        return self._run_protocol(in_float64(self.setting), bare, params, tree)
 
     def _run_protocol(
         self,
@@ -127,10 +102,8 @@ class NewtonExperiment(ReplicatedExperiment):
         return rows if own else rows.mean(1, keepdim=True).expand_as(rows)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the joint distance, or the largest per-peer one if it applies."""
-        away = (rows - self.target.rows).norm(dim=1) / self.scales
-        together = self.sources > 1 and not self.single
-        return float(away.norm() if together else away.max())
+        """Return the largest distance of a peer's model from the target."""
+        return float((rows - self.target.rows).norm(dim=1).max())
 
 
 @audits.register("one-shot-newton")

@@ -115,7 +115,7 @@ def _check_auditable(setting: AuditSetting, protocol: AtPeer) -> None:
     elif not run.data.keep.all():
         needed = "be of a run from which no samples were removed before"
         got = f"{int((~run.data.keep).sum())} samples removed"
-        remedy = "audit one request for all of them, and do not use a one-run audit"
+        remedy = "audit one request for all of them"
     elif run.record is None:
         needed, got = "be of a run with a record", "none"
         remedy = "train it with record=RecordPlan.for_protocols(method)"

@@ -119,7 +119,9 @@ class OneModelBaseline:
     """A baseline that gives all peers the same model; errors call it ``_name``."""
 
     _name: ClassVar[str]
-    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+    supports = ProtocolSupport(
+        reads=CORRECTS, reads_forget_set=True, serves_local_layers=False
+    )
 
     def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject an unsuitable model, and peers that cannot all adopt the same one."""

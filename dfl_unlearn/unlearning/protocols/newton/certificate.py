@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import ResidualExceedsCapError
@@ -26,10 +28,6 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
-from dfl_unlearn.unlearning.protocols.newton.noise import (
-    ReleasePlan,
-    per_peer_ledger_notes,
-)
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
@@ -44,11 +42,11 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
 class Statement:
     """What is stated about a correction before its release.
 
-    ``plan`` has the noise, and ``prior`` the bound that needs no measurement.
+    ``release`` has the noise, and ``prior`` the bound that needs no measurement.
     """
 
     certificate: Certificate
-    plan: ReleasePlan
+    release: GaussianRelease
     evidence: Evidence | None
     prior: PriorBound
 
@@ -60,10 +58,10 @@ def state_guarantee(
     run, request = peers.run, peers.request
     bound = bound_kind_within_cap(variant, run, correction)
     prior = variant.prior_bound(run, request)
-    plan = variant.planned_releases(run, correction)
+    release = variant.planned_release(run)
     assumptions = [
         *_assumptions(variant, peers, correction, bound),
-        *secure_noise_assumptions(plan.release, plan.coordinates, of="the release"),
+        *secure_noise_assumptions(release, run.model.size, of="the release"),
         *membership_assumptions(run, peers.transport),
     ]
     notes, norms = [prior.sentence], correction.residuals
@@ -79,8 +77,8 @@ def state_guarantee(
             f"correction and {last:.6g} after it, both measured by all-reduce"
         )
     return Statement(
-        certificate=_certificate(variant, peers, assumptions, plan, bound),
-        plan=plan,
+        certificate=_certificate(variant, peers, assumptions, release, bound),
+        release=release,
         evidence=Evidence.of(
             variant.method, request.request_id, assumptions, (*notes,)
         ),
@@ -94,24 +92,21 @@ def bound_kind_within_cap(
     """Return the kind of bound that the distance supports; raise above the cap.
 
     ``capped``: the distance is within ``residual_cap``, to which the noise is
-    calibrated. ``a_posteriori``: the noise is calibrated to the distance itself.
-    ``none``: there is no bound or, with ``assume_stationary``, it exceeds the cap.
-    Nothing has been spent or released yet.
+    calibrated. ``none``: there is no bound or, with ``assume_stationary``, it exceeds
+    the cap. Nothing has been spent or released yet.
     """
-    protocol, rounding = variant.protocol, variant.rounding_error_bound(run, correction)
+    protocol, rounding = variant.protocol, variant.rounding_error_bound(correction)
     slack = ROUNDING_SHARE * protocol.residual_cap
     near = correction.distance <= protocol.residual_cap
     if near and rounding <= slack:
-        return "a_posteriori" if protocol.calibration == "oracle_residual" else "capped"
+        return "capped"
     if correction.distance == math.inf or protocol.assume_stationary:
         return "none"
     if near:
-        dtype = variant.rounded_dtype(run)
-        shrink = "Raise l2" if run.data.num_classes else "Scale the targets down"
-        remedy = shrink if dtype.itemsize == 8 else "Train in float64"
+        remedy = "Raise l2" if run.data.num_classes else "Scale the targets down"
         problem = (
             "must be at least 100 times the error of rounding the released model to "
-            f"{dtype}, got {protocol.residual_cap:g}; nothing was sent. {remedy}"
+            f"float64, got {protocol.residual_cap:g}; nothing was sent. {remedy}"
         )
         evidence = (
             f"rounding may move the model by {rounding:.3g}, but only {slack:.3g} is "
@@ -140,12 +135,10 @@ def _assumptions(
             name="residual cap (Delta_max)",
             value=protocol.residual_cap,
             source="set",
-            note="public; the noise is calibrated to this bound only"
-            if protocol.calibration != "oracle_residual"
-            else "public; the noise is calibrated to the measured distance instead",
+            note="public; the noise is calibrated to this bound only",
         ),
     ]
-    distance = f"distance to the exact {variant.target}"
+    distance = "distance to the exact minimizer"
     if bound != "none":
         assumptions += [
             Assumption(
@@ -154,7 +147,7 @@ def _assumptions(
                 source="measured",
                 note=variant.distance_note(request),
             ),
-            rounding_assumption(variant.rounding_error_bound(run, correction)),
+            rounding_assumption(variant.rounding_error_bound(correction)),
         ]
     else:
         above = correction.distance < math.inf
@@ -174,17 +167,6 @@ def _assumptions(
             )
         )
     assumptions += variant.curvature_assumptions(bounded=bound != "none")
-    if bound == "a_posteriori":
-        assumptions.append(
-            Assumption(
-                name="noise from a public number",
-                value="from the measured distance",
-                source="measured",
-                state="violated",
-                note="the noise scale depends on the forget set and leaks information "
-                "about it; for experiments only",
-            )
-        )
     assumptions += [
         *variant.release_assumptions(run),
         *peers.original.conditions(request, start=False),
@@ -203,12 +185,12 @@ def _certificate(
     variant: NewtonVariant,
     peers: ProtocolContext,
     assumptions: list[Assumption],
-    plan: ReleasePlan,
+    release: GaussianRelease,
     bound: Bound,
 ) -> Certificate:
     """Return what this request's releases guarantee."""
     protocol, run, request = variant.protocol, peers.run, peers.request
-    curve, secure = plan.curve, protocol.noise_mode == "secure"
+    size, secure = run.model.size, protocol.noise_mode == "secure"
     epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)
     return certify(
         method=variant.method,
@@ -217,12 +199,12 @@ def _certificate(
         scope=protocol.scope,
         epsilon=epsilon,
         delta=delta,
-        sensitivity=plan.sensitivity,
+        sensitivity=release.shift(size),
         bound=bound,
-        noise_std=plan.release.noise_std,
+        noise_std=release.noise_std,
         noise_mode=protocol.noise_mode,
-        accountant="exact_gaussian" if curve is None else "rdp",
-        curve=curve,
+        accountant="rdp" if secure else "exact_gaussian",
+        curve=rdp_curve_of(release.mechanism(size)) if secure else None,
         assumptions=assumptions,
         observers=variant.observers_covered(run, request)
         if protocol.views
@@ -241,18 +223,16 @@ def _certificate(
                 else []
             ),
         ),
-        reference=f"an ideal run that finds the exact {variant.target_in_full}, adds "
+        reference="an ideal run that finds the exact minimizer on the retain set, adds "
         "the same noise and resumes training",
         notes=(
             NOT_FINITE,
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",
-            *per_peer_ledger_notes(protocol),
             *variant.notes(run, request),
             *training_fault_notes(run),
             *([NOT_REPEATABLE] if secure else []),
         ),
-        covers=("head",) if protocol.convex_head else ("all",),
         adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
     )

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.errors import (
@@ -14,7 +13,6 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_multiple_peers,
     check_privacy_budget,
@@ -38,8 +36,6 @@ def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> N
         _check_fault_tolerance(protocol, config)
     if protocol.recovery_rounds:
         check_trainer_resumable(config, "recovery_rounds above 0")
-    if protocol.stacked:
-        check_is_dsgd(config, "target: must not be 'dsgd_fixed_point'")
 
 
 def check_run_request_and_budget(
@@ -49,29 +45,13 @@ def check_run_request_and_budget(
     protocol = variant.protocol
     check_multiple_peers(run.topology, variant.method)
     check_training_config(protocol, run.config)
-    reading = {
-        "curvature": protocol.alone or protocol.curvature == "local",
-        "assume_stationary": protocol.assume_stationary,
-    }
+    reading = {"assume_stationary": protocol.assume_stationary}
     check_works_without_owner(run, request, reading)
     if protocol.noise_mode == "secure":
         reject_secure_after_seeded(run, request)
-    if protocol.calibration == "oracle_residual" and not variant.measures(run):
-        raise UnsupportedRequestError(
-            "calibration: must not be 'oracle_residual' where no bound is measured "
-            "(that needs a convex model with l2 > 0), got 'oracle_residual'; use "
-            "'analytic', which calibrates to residual_cap"
-        )
-    if protocol.convex_head and (run.data.extractor is None or not run.model.convex):
-        raise UnsupportedRequestError(
-            "convex_head: must be False unless a linear model was trained on "
-            "features of a frozen extractor, got True for data "
-            f"{run.data.name!r}; make them with data.with_features(...)"
-        )
-    multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
     variant.check(run, request)
-    plan = variant.planned_releases(run)
-    check_privacy_budget(run, request, [plan.mechanism] * plan.count, protocol.scope)
+    mechanism = variant.planned_release(run).mechanism(run.model.size)
+    check_privacy_budget(run, request, [mechanism], protocol.scope)
 
 
 def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> None:
@@ -79,16 +59,13 @@ def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> 
     own_mass = optional_method(config.trainer, "network") is not None
     pushed = config.faults.weight_policy == "push_sum" and not own_mass
     wrong: list[tuple[bool, str, object]] = [
-        (protocol.stacked, "target", "consensus"),
         (
             protocol.noise_placement != "broadcast_model",
             "noise_placement",
             "broadcast_model",
         ),
         (protocol.state_policy == "secret_state", "state_policy", "published_state"),
-        (protocol.align_to is not None, "align_to", None),
         (protocol.views, "scope", "joint"),
-        (protocol.dissemination == "gossip_average", "dissemination", "tree"),
         (pushed and protocol.recovery_rounds > 0, "recovery_rounds", 0),
     ]
     for is_wrong, name, works in wrong:

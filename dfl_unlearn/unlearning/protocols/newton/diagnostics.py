@@ -35,11 +35,7 @@ def diagnostics(
         if correction.move is None
         else correction.move.expand(n, -1)
     )
-    noise = (
-        statement.plan.release.noise_std
-        * math.sqrt(size)
-        * variant.noise_multiple(correction)
-    )
+    noise = statement.release.noise_std * math.sqrt(size)
     info: dict[str, float | str] = {
         "correction_norm": float(moved.norm()) / math.sqrt(n),
         "noise_norm": float((released - corrected).norm()) / math.sqrt(n),
@@ -50,21 +46,15 @@ def diagnostics(
         **({"note_steps": correction.note} if correction.note else {}),
     }
     if noise > _DROWNING * float(released.norm()) / math.sqrt(n):
-        remedy = (
-            "Use curvature='exact_cg' and the default residual_cap; the scope is "
-            "unchanged."
-            if variant.protocol.alone
-            else "Lower residual_cap or raise epsilon."
-        )
         info["note_noise"] = (
             "The noise of Newton/Fisher is more than half as large as the released "
-            f"model and may destroy its accuracy. {remedy}"
+            "model and may destroy its accuracy. Lower residual_cap or raise epsilon."
         )
     run = peers.run
-    if not (run.model.convex or variant.protocol.convex_head):
+    if not run.model.convex:
         slow = run.config.private or run.topology.directed
         info["note_exact"] = (
-            "On a neural network, newton-fisher is heuristic; "
+            f"On a neural network, {variant.method} is heuristic; "
             f"{'retrain' if slow or run.topology.n < 2 else 'fast-retrain'} is exact."
         )
     if run.model.random:

@@ -86,9 +86,7 @@ def bound_after_one_newton_step(
     model = run.model
     constants, origin = _proven_model_constants(run)
     change = float(constants["hessian_lipschitz"].value)
-    gradient, _, parts = _gradient_bound(
-        run, request, theta, constants, recorded_only=False
-    )
+    gradient, parts = _gradient_bound(run, request, theta, constants)
     parts += origin
     newton = 0.0 if change == 0 else change / (2 * model.l2**3) * gradient**2
     factor = _inverse_curvature_error_bound(protocol, model.l2)
@@ -110,29 +108,6 @@ def bound_after_one_newton_step(
     )
 
 
-def requester_only_bound(
-    protocol: NewtonFields, run: TrainedRun, request: ResolvedRequest, theta: Tensor
-) -> PriorBound:
-    """Return the bound of a requester that corrects ``theta`` alone."""
-    constants, origin = _proven_model_constants(run)
-    gradient, removed, parts = _gradient_bound(
-        run, request, theta, constants, recorded_only=True
-    )
-    parts += origin
-    l2 = run.model.l2
-    total = (gradient - removed / 2) / l2 if gradient < math.inf else math.inf
-    verdict = _format_bound(total, protocol.residual_cap)
-    return PriorBound(
-        gradient=gradient,
-        shift=gradient / l2,
-        newton=total,
-        curvature=0.0,
-        sentence="bound before the correction, not used by the certificate: Delta_pri "
-        f"= (gmax - removed / 2) / lambda = {verdict} with one owner; lambda = "
-        f"{l2:g} (l2, proven), gmax = {gradient:.6g} ({parts})",
-    )
-
-
 def _proven_model_constants(run: TrainedRun) -> tuple[dict[str, Assumption], str]:
     """Return the model's proven constants and the source of their input radius."""
     if (bound := run.model.jacobian_bound) is not None:
@@ -148,17 +123,11 @@ def _gradient_bound(
     request: ResolvedRequest,
     theta: Tensor,
     constants: dict[str, Assumption],
-    *,
-    recorded_only: bool,
-) -> tuple[float, float, str]:
-    """Return gmax, the removed part of it, and a description of both."""
+) -> tuple[float, str]:
+    """Return gmax and a description of it."""
     model, found = run.model, constants.get("gradient_bound")
     if found is None:
-        return (
-            math.inf,
-            math.inf,
-            "L is unknown: parameters and labels have no public bound",
-        )
+        return math.inf, "L is unknown: parameters and labels have no public bound"
     size = model.l2 * float(theta.norm())
     slope = float(found.value)
     anywhere = slope + size
@@ -170,12 +139,11 @@ def _gradient_bound(
     removal = GradientRemoval.of(run.data, request, run.config.peer_weighting)
     taken = removal.worst_case_norm(run.data, request, slope)
     near = removal.kappa * tau + taken + (removal.kappa - 1) * size
-    if anywhere < near and not recorded_only:
-        return anywhere, taken, f"L + lambda |theta|, L = {slope:.6g} (proven for B)"
+    if anywhere < near:
+        return anywhere, f"L + lambda |theta|, L = {slope:.6g} (proven for B)"
     taken += (removal.kappa - 1) * size
     return (
         near,
-        taken,
         (
             f"kappa tau + removed, tau = {tau:.3g} (recorded in training), removed "
             f"{taken:.6g}, L = {slope:.6g} (proven for B)"
@@ -196,5 +164,4 @@ def _inverse_curvature_error_bound(protocol: NewtonFields, l2: float) -> float:
         return protocol.damping / (l2 * (l2 + protocol.damping))
     if protocol.sparsify is not None:  # dropped entries equal the damping
         return 1 / min(l2, protocol.damping)
-    # LiSSA's series over changing samples is not symmetric, but its norm is bounded.
-    return (2 if protocol.curvature == "lissa" else 1) / l2
+    return 1 / l2

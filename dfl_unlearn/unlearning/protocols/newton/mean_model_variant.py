@@ -7,13 +7,8 @@ curvature are all-reduced (``correction_solvers``), with one of these estimates:
 ``curvature``                 estimate of the Hessian of the retain-set objective
 ============================  ====================================================
 ``exact_cg``                  exact, by conjugate gradients on exact products
-``lissa``                     a Neumann series over random samples
 ``diag_fisher``               diagonal of the Fisher information
-``empirical_fisher``          the same with the observed labels
-``block``                     a dense block of the Fisher information per layer
 ``kfac``                      a Kronecker product per layer
-``full_empirical_fisher``     the full empirical Fisher information
-``local``                     the Hessian on the requester's local retain set
 ============================  ====================================================
 
 All add l2 and ``damping`` to the diagonal. Only ``exact_cg`` has an error bound. A
@@ -28,23 +23,13 @@ default hyperparameters, ``correction_solvers`` takes cheaper steps instead.
 import math
 from dataclasses import replace
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ResolvedRequest
-from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.models.curvature.block_fisher import (
-    check_block_sizes,
-    layer_blocks,
-    single_block,
-)
 from dfl_unlearn.models.curvature.kfac import require_kfac_layers
-from dfl_unlearn.models.curvature.objective_and_operators import (
-    Objective,
-    check_labels_can_be_sampled,
-)
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.simulation.absent_owners import lacks_owner
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
@@ -77,23 +62,9 @@ class MeanModelVariant(NewtonVariant):
     also_exposed = ""
 
     def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
-        """Reject a model or request for which the curvature is not defined."""
-        how, model = self.protocol.curvature, run.model
-        if how == "kfac":
-            require_kfac_layers(model)
-        elif how == "block":
-            check_labels_can_be_sampled(model, "model")
-            check_block_sizes(layer_blocks(model))
-        elif how == "full_empirical_fisher":
-            check_block_sizes(single_block(model))
-        elif (
-            how == "local" and not run.data.without(request).retained[request.requester]
-        ):
-            raise UnsupportedRequestError(
-                "curvature: must not be 'local' for a requester that retains no "
-                f"samples, got peer {request.requester}; use 'exact_cg' or "
-                "'diag_fisher'"
-            )
+        """Reject a model for which the curvature is not defined."""
+        if self.protocol.curvature == "kfac":
+            require_kfac_layers(run.model)
 
     def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Correct the mean model and give every peer its part."""
@@ -110,14 +81,13 @@ class MeanModelVariant(NewtonVariant):
             rows=path.theta.expand_as(models),
             models=models,
             move=path.theta - start,
-            weights=np.ones(len(models)),
             distance=path.residuals[-1] / run.model.l2 if provable else math.inf,
             residuals=path.residuals,
             summed=aims,
             solver_residuals=path.solver_residuals,
             note=path.note,
         )
-        return self.distribute_correction(mean, peers, objective)
+        return self.distribute_correction(mean, peers)
 
     def common_start(self, peers: ProtocolContext) -> Tensor:
         """Return the starting point of the steps, ``(P,)`` float64."""
@@ -130,7 +100,7 @@ class MeanModelVariant(NewtonVariant):
         return self.starting_models(peers.run)
 
     def distribute_correction(
-        self, mean: Correction, peers: ProtocolContext, objective: Objective
+        self, mean: Correction, peers: ProtocolContext
     ) -> Correction:
         """Distribute the corrected mean model; here every peer adopts it."""
         return mean
@@ -153,7 +123,6 @@ class MeanModelVariant(NewtonVariant):
         protocol = self.protocol
         if protocol.curvature == "exact_cg":
             return []
-        exact = protocol.curvature in ("lissa", "local")  # Hessians of other samples
         value = f"{protocol.curvature}, damping {protocol.damping:g}"
         if protocol.sparsify is not None:
             value += f", {protocol.sparsify:g} of it kept"
@@ -169,36 +138,15 @@ class MeanModelVariant(NewtonVariant):
             ]
         return [
             Assumption(
-                name="curvature error" if exact else "Fisher error",
+                name="Fisher error",
                 value=value,
                 source="estimated",
-                note="the difference between the requester's Hessian and the global "
-                "one is not bounded"
-                if protocol.curvature == "local"
-                else "its error relative to the Hessian is not bounded",
+                note="its error relative to the Hessian is not bounded",
             )
         ]
 
-    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Add the secure-aggregation assumption, if it is made."""
-        assumptions = super().release_assumptions(run)
-        if self.protocol.assume_secure_aggregation:
-            assumptions.append(
-                Assumption(
-                    name="secure aggregation",
-                    value="sums over all peers before the release",
-                    source="assumed",
-                    note="the summands, the sums and the points at which they are "
-                    "evaluated are hidden from everyone but the requester; the "
-                    "simulator does not implement this",
-                )
-            )
-        return assumptions
-
     def exposure(self, run: TrainedRun, request: ResolvedRequest) -> tuple[str, ...]:
-        """List the all-reduced sums, unless the guarantee covers them."""
-        if self.protocol.views:
-            return ()
+        """List the all-reduced sums."""
         return (
             "the all-reduced models, gradients and curvature used by the correction "
             f"are not noised: scope {self.protocol.scope} covers only the final "

@@ -1,4 +1,4 @@
-r"""The Newton step of Wu et al. (arXiv 2601.06436, 2026): the preset ``wu2026``.
+r"""The Newton step of Wu et al. (arXiv 2601.06436, 2026): the protocol ``wu2026``.
 
 Let :math:`F(\theta) = \sum_z w_z \ell_z(\theta) + \lambda \|\theta\|^2 / 2` be the
 network's objective over all samples z, and :math:`F^-` the same with the weights

@@ -49,12 +49,6 @@ class SolverCosts:
         self.calls.append(["compute_by_peer", work.tolist()])
         self.peers.compute(work)
 
-    def compute_at_requester(self, gradients: float, hvps: float) -> None:
-        """Count the requester's per-sample gradients and Hessian-vector products."""
-        self.calls.append(["compute_at_requester", float(gradients), float(hvps)])
-        root = self.peers.root
-        self.peers.compute({root: gradients}, hvps={root: hvps})
-
     def iterations(self, count: int) -> None:
         """Count iterations of a linear solver."""
         self.calls.append(["iterations", int(count)])
@@ -66,7 +60,6 @@ class SolverCosts:
             self.all_reduce,
             self.compute,
             self.compute_by_peer,
-            self.compute_at_requester,
             self.iterations,
         )
         methods: dict[str, Any] = {method.__name__: method for method in known}

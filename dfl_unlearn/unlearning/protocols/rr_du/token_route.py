@@ -6,10 +6,9 @@ depend on the data, so the number of visits is known when the noise is calibrate
 
 import math
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from itertools import pairwise
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,8 +36,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import (
     FaultyWalkSampler,
 )
 
-NaturalVisit = Literal["exclude", "relay", "noisy"]
-
+MAX_VISIT_WEIGHT = 10.0
+"""The largest factor on the steps of a peer that is rarely visited."""
 _LEAST_CIRCUITS = 20  # of the network, in all laps together
 
 
@@ -89,21 +88,6 @@ class Route:
             peers = peers[~draws.at(self.faulty.end).left[peers]]
         return np.setdiff1d(peers, self.holders)
 
-    def cut(self, visits: int) -> "Route":
-        """Return the route up to the hop before visit number ``visits + 1``.
-
-        A route under faults is already sampled with this limit.
-        """
-        if self.faulty is not None or len(self.visits) <= visits:
-            return self
-        end = int(self.visits[visits])
-        return replace(
-            self,
-            holders=self.holders[:end],
-            restarted=self.restarted[:end],
-            acts=self.acts[:end],
-        )
-
     def send(
         self, transport: Transport, payload_bytes: int, work: NDArray[np.float64]
     ) -> NDArray[np.int64]:
@@ -145,25 +129,27 @@ def sample_token_route(
     *,
     restart: float,
     hops: int,
-    walk: Walk,
-    lazy: float,
-    natural_visit: NaturalVisit,
-    importance: bool,
-    max_weight: float,
     rng: RngTree,
     request_id: str,
     draws: FaultRealization | None = None,
     clock: int = 0,
-    max_visits: int | None = None,
 ) -> Route:
     """Sample the token's route, independently of the data.
 
-    ``natural_visit`` is as in ``RrDu``. ``clock``, a network round in which the source
-    is up, and ``max_visits`` apply only with ``draws``; otherwise see ``Route.cut``.
+    On a complete graph the token moves to a uniform neighbour. Elsewhere it takes a
+    Metropolis-Hastings walk, with importance weights. Only a restart leads to the
+    source, unless that is some peer's only neighbour; it then relays without a step.
+    ``clock``, a network round in which the source is up, applies only with ``draws``.
     """
-    avoid = source if natural_visit == "exclude" else None
+    n = len(topology.members)
+    complete = len(topology.edges) == n * (n - 1) // 2
+    relays = any(topology.graph.degree[peer] == 1 for peer in topology.graph[source])
     chain, law = _transition_and_stationary_law(
-        topology, walk, lazy, avoid, source, restart
+        topology,
+        "uniform" if complete else "mh",
+        None if relays else source,
+        source,
+        restart,
     )
     generator, coins = (
         rng.numpy("walk", who=source, request=request_id) for _ in range(2)
@@ -181,21 +167,20 @@ def sample_token_route(
             source,
             clock=clock,
             restart=restart,
-            avoids=natural_visit == "exclude",
-            relays=natural_visit == "relay",
+            relays=relays,
             request_id=request_id,
             generator=generator,
-        ).walk(hops, max_visits)
+        ).walk(hops)
         holders = np.array([h.holder for h in faulty.hops], dtype=np.int64)
         restarted = np.array([h.restarted for h in faulty.hops], dtype=np.bool_)
     acts = np.ones(len(holders), dtype=np.bool_)
     acting = law.copy()
-    if natural_visit == "relay":
+    if relays:
         acts = restarted | (holders != source)
         acting[source] = restart  # how often the source acts
     weights = np.ones(topology.n)
-    if importance:
-        weights = visit_weights(acting / acting.sum(), max_weight) / acting.sum()
+    if not complete:
+        weights = visit_weights(acting / acting.sum(), MAX_VISIT_WEIGHT) / acting.sum()
     return Route(
         source=source,
         holders=holders,
@@ -246,11 +231,10 @@ def sample_laps(
 def _transition_and_stationary_law(
     topology: Topology,
     walk: Walk,
-    lazy: float,
     avoid: int | None,
     source: int,
     restart: float,
 ) -> tuple[csr_array, NDArray[np.float64]]:
     """Return the transition matrix and stationary law; cached, do not modify."""
-    chain = walk_matrix(topology, walk, lazy=lazy, avoid=avoid)
+    chain = walk_matrix(topology, walk, avoid=avoid)
     return chain, restart_law(chain, source, restart)

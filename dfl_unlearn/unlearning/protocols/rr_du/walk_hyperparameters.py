@@ -10,18 +10,16 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
+from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
+from dfl_unlearn.simulation.training.loop import initial_params
+from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import WalkFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import (
     Adam,
     ConstantRate,
     DistanceOverGradients,
     StepRule,
-)
-from dfl_unlearn.unlearning.protocols.rr_du.variants import (
-    NearInitialVariant,
-    choose_variant,
 )
 
 _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
@@ -37,14 +35,10 @@ _OF_A_WEIGHT = 0.15  # Adam's rate relative to the median initial parameter size
 _OF_TRAINING = 5.0  # maximum ratio to training's rate, which is small if pretrained
 
 
-def has_own_steps(protocol: RrDuFields) -> bool:
-    """Return whether the hyperparameters rule out steps that are fitted to the run."""
-    return (
-        protocol.learning_rate != RrDuFields.learning_rate
-        or protocol.optimizer != RrDuFields.optimizer
-        or protocol.alignment == "lightweight"
-        or bool(protocol.visit_noise_std)
-    )
+def initial_parameters(run: TrainedRun) -> Tensor:
+    """Return training's start, ``(P,)`` float64; ``run.conditions`` has its origin."""
+    model, config = run.untrained_model, run.config
+    return initial_params(model, 0, config, RngTree(config.seed)).double()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -64,23 +58,24 @@ class WalkSchedule:
 
     @classmethod
     def of(
-        cls, protocol: RrDuFields, run: TrainedRun, request: ResolvedRequest
+        cls, protocol: WalkFields, run: TrainedRun, request: ResolvedRequest
     ) -> "WalkSchedule":
         """Use the hyperparameters, fitting those at their defaults to the run."""
-        config, variant = run.config, choose_variant(protocol, run)
+        config = run.config
         batch, peers = config.local.batch_size, len(run.topology.members)
         hops = protocol.hops or max(_LEAST_HOPS, _HOPS_PER_PEER * peers)
         rows = None if batch is None else batch * protocol.local_batches
-        if has_own_steps(protocol) or not isinstance(variant, NearInitialVariant):
+        if not protocol.has_fitted_steps:
             return cls(hops=hops, rows=rows)
-        if protocol.hops or protocol.local_batches != RrDuFields.local_batches:
-            return cls(hops=hops, rows=rows, origin=variant.initial)
+        origin = initial_parameters(run)
+        if protocol.hops or protocol.local_batches != WalkFields.local_batches:
+            return cls(hops=hops, rows=rows, origin=origin)
         budget = _GradientBudget.of(run, request, _LEAST_COST)
         hops = min(max(hops, budget.hops(_ENOUGH_HOPS)), _MOST_HOPS)
         return cls(
             hops=hops,
             rows=budget.rows(hops),
-            origin=variant.initial,
+            origin=origin,
             over_budget=hops > max(_AFFORDABLE_HOPS, budget.hops(0)),
         )
 
@@ -97,7 +92,7 @@ class WalkSchedule:
         hops = 1 + peers * max(_LEAST_LAPS, math.ceil(steps / peers))
         return WalkSchedule(hops=hops, rows=budget.rows(hops), origin=self.origin)
 
-    def rule(self, protocol: RrDuFields, run: TrainedRun) -> StepRule:
+    def rule(self, protocol: WalkFields, run: TrainedRun) -> StepRule:
         """Return a fresh step rule."""
         if self.origin is None:
             if protocol.optimizer == "adam":
@@ -154,12 +149,12 @@ class _GradientBudget:
         if self.batch is None:
             return 0
         batches = self.aim // self.batch
-        return max(min(batches, enough), batches // RrDuFields.local_batches)
+        return max(min(batches, enough), batches // WalkFields.local_batches)
 
     def rows(self, hops: int) -> int:
         """Return the number of samples per step."""
         affordable = max(_LEAST_ROWS, int(self.most / hops))
         if self.batch is None:
             return affordable
-        largest = self.batch * RrDuFields.local_batches
+        largest = self.batch * WalkFields.local_batches
         return min(max(self.batch, self.aim // hops), largest, affordable)

@@ -283,7 +283,6 @@ class FaultyWalkSampler(_TokenDelivery):
         *,
         clock: int,
         restart: float,
-        avoids: bool,
         relays: bool,
         request_id: str,
         generator: np.random.Generator,
@@ -291,20 +290,16 @@ class FaultyWalkSampler(_TokenDelivery):
         """Start at the source."""
         super().__init__(draws, topology, source, clock=clock, request_id=request_id)
         self._chain, self._restart, self._generator = chain, restart, generator
-        self._avoids, self._relays = avoids, relays
+        self._relays = relays
 
-    def walk(self, hops: int, most_visits: int | None) -> FaultyWalk:
+    def walk(self, hops: int) -> FaultyWalk:
         """Return the walk; it ends early if stuck for ``patience`` rounds."""
-        visits = 1
         while len(self._hops) < hops:
             if not self._ensure_holder_available():
                 break
             coin, place, *spare = self._generator.random(4)
             restarts = bool(coin < self._restart) and not self._has_left(self._source)
             target = self._source if restarts else self._next_peer(float(place))
-            counts = target == self._source and (restarts or not self._relays)
-            if counts and visits == most_visits:
-                break
             begun = len(self._sends)
             if not self._send_token(target, restarts):
                 if not self._ensure_holder_available():
@@ -316,14 +311,10 @@ class FaultyWalkSampler(_TokenDelivery):
                         break
                     continue
                 target = detour
-                counts = target == self._source and not self._relays
-                if counts and visits == most_visits:
-                    break
             self._hops.append(
                 self._hop(target, parent=self._at, restarted=restarts, begun=begun)
             )
             self._at = len(self._hops) - 1
-            visits += counts
         return self._finish()
 
     def _next_peer(self, place: float) -> int:
@@ -338,9 +329,7 @@ class FaultyWalkSampler(_TokenDelivery):
         near = [
             j
             for j in sorted(self._topology.graph.neighbors(self._holder))
-            if j != failed
-            and self._is_up(j)
-            and not (self._avoids and j == self._source)
+            if j != failed and self._is_up(j) and (self._relays or j != self._source)
         ]
         return near[int(place * len(near))] if near else None
 

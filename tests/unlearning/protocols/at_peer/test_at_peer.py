@@ -33,10 +33,7 @@ from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import Reentry
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import GOSSIP, AtPeer
-from dfl_unlearn.unlearning.requests.correction_dilution import (
-    dilution_weights,
-    right_share,
-)
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
@@ -182,19 +179,6 @@ def test_the_requester_alone_changes(run):
     assert not list(outcome.messages)
 
 
-def test_scaled_moves_the_mean_by_the_whole_change(run):
-    protocol = AtPeer(method=TUNE, reentry="scaled", gossip_rounds=300)
-    outcome = unlearn(run, REQUEST, protocol)
-    expected = run.state.mean() + change(run)
-    for row in outcome.state.params:
-        torch.testing.assert_close(row, expected, rtol=1e-9, atol=1e-9)
-
-
-def test_scaled_without_a_round_would_leave_n_changes_at_the_requester():
-    with pytest.raises(InvalidHyperparameterError, match=r"gossip_rounds.*scaled"):
-        AtPeer(method=TUNE, reentry="scaled")
-
-
 @pytest.mark.parametrize("how", ["tree", "flood", "push"])
 def test_a_delta_reaches_every_peer_once(run, how):
     protocol = AtPeer(method=TUNE, reentry="delta", dissemination=how)
@@ -258,31 +242,6 @@ def test_the_counterpart_of_a_method_on_the_past_is_itself():
     assert protocol.neighbours_method == Retrain()
 
 
-def test_notify_runs_the_method_within_reach_only(run):
-    protocol = AtPeer(method=TUNE, reentry="notify", reach=1)
-    outcome = unlearn(run, REQUEST, protocol)
-    assert moved(run, outcome) == [i in (1, 2, 3) for i in range(6)]
-    told = {(m.source, m.target) for m in outcome.messages}
-    assert told == {(OWNER, 1), (OWNER, 3)}
-    everyone = unlearn(run, REQUEST, AtPeer(method=TUNE, reentry="notify"))
-    assert all(moved(run, everyone))
-    assert len(everyone.messages) == 2 * 6 - 6 + 1  # 2|E| - N + 1 of a flood
-
-
-def test_notify_sends_the_rows_only_where_that_is_said(run):
-    with pytest.raises(InvalidHyperparameterError, match=r"share_forget.*discloses"):
-        AtPeer(method=Ascent(), reentry="notify")
-    shared = AtPeer(method=Ascent(), reentry="notify", share_forget=True)
-    outcome = unlearn(run, REQUEST, shared)
-    assert all(moved(run, outcome))
-    assert any("disclosure: the 4 forgotten samples" in note for note in outcome.notes)
-    rows = run.data.store.inputs[:1].nbytes + run.data.store.labels[:1].nbytes
-    quiet = unlearn(run, REQUEST, AtPeer(method=TUNE, reentry="notify"))
-    more = next(iter(outcome.messages)).nbytes - next(iter(quiet.messages)).nbytes
-    assert more == 4 * rows
-    assert not any("disclosure" in note for note in quiet.notes)
-
-
 def test_a_pinned_change_is_used_by_its_owner_and_never_mixed(run):
     protocol = AtPeer(method=TUNE, reentry="pinned", gossip_rounds=3)
     outcome = unlearn(run, REQUEST, protocol)
@@ -325,44 +284,6 @@ def test_the_next_request_starts_from_what_its_peer_uses(run):
     assert torch.equal(other.personal[OWNER][PINNED], first.personal[OWNER][PINNED])
 
 
-def test_maintain_repeats_steps_while_the_owner_remembers(run):
-    fields = {"method": Ascent(learning_rate=2.0), "gossip_rounds": 4}
-    once = unlearn(run, REQUEST, AtPeer(**fields))
-    kept = unlearn(
-        run,
-        REQUEST,
-        AtPeer(**fields, reentry="maintain", maintain_steps=1, maintain_threshold=0.25),
-    )
-    forgotten = run.data.store.inputs[run.data.rows(OWNER)][[0, 3, 5, 8]]
-    labels = run.data.store.labels[run.data.rows(OWNER)][[0, 3, 5, 8]]
-    batch = type(run.data.store)(forgotten, labels)
-    score = [
-        right_share(run.model, outcome.state.params, batch)[OWNER]
-        for outcome in (once, kept)
-    ]
-    assert score[0] > 0.25 >= score[1]
-    assert kept.cost.steps_forget > once.cost.steps_forget
-    assert any("repeated" in note for note in kept.notes)
-
-
-def test_maintain_below_its_threshold_does_nothing_more(run):
-    fields = {"method": Ascent(learning_rate=1e-6), "gossip_rounds": 2}
-    plain = unlearn(run, REQUEST, AtPeer(**fields))
-    never = AtPeer(
-        **fields, reentry="maintain", maintain_steps=3, maintain_threshold=0.999
-    )
-    score = right_share(
-        run.model,
-        plain.state.params,
-        type(run.data.store)(
-            run.data.store.inputs[run.data.rows(OWNER)][[0, 3, 5, 8]],
-            run.data.store.labels[run.data.rows(OWNER)][[0, 3, 5, 8]],
-        ),
-    )[OWNER]
-    outcome = unlearn(run, REQUEST, never)
-    assert (outcome.cost.steps_forget > plain.cost.steps_forget) == (score > 0.999)
-
-
 # --- gossip afterwards ---------------------------------------------------------
 
 
@@ -379,7 +300,7 @@ def test_training_on_is_the_runs_own_training_on_what_is_kept(run):
 
 def test_messages_run_along_edges_only(run):
     edges = {tuple(edge) for edge in run.topology.edges.tolist()}
-    for reentry in ("requester", "delta", "all", "notify", "rewind_network"):
+    for reentry in ("requester", "delta", "all", "rewind_network"):
         fields = {} if reentry == "rewind_network" else {"gossip_rounds": 1}
         method = Original() if reentry == "rewind_network" else TUNE
         outcome = unlearn(
@@ -410,22 +331,6 @@ def test_a_method_sees_its_own_peers_rows_and_past_and_no_others(run):
     for step, state in task.history.checkpoints.items():
         past = run.record.initial if step == 0 else checkpoints[step]
         assert torch.equal(state, past[OWNER])
-
-
-def test_neighbours_that_are_told_see_their_own_rows_and_what_was_sent(run):
-    unlearn(
-        run,
-        REQUEST,
-        AtPeer(method=Spy(), reentry="notify", share_forget=True),
-    )
-    sent = SEEN[0].forget
-    for task in SEEN[1:]:
-        assert {tuple(x) for x in task.retain.inputs.tolist()} == rows_of(
-            run, task.peer
-        )
-        assert torch.equal(task.forget.inputs, sent.inputs)
-        assert task.forget_size == 4
-    assert [task.peer for task in SEEN] == [OWNER, 0, 1, 3, 4, 5]
 
 
 def test_a_task_is_a_copy_of_what_it_shows(run):
@@ -494,8 +399,6 @@ def test_in_a_network_a_perfect_local_result_is_heuristic(reentry):
     """Retraining at one peer is exact alone; the network remembers."""
     run = network()
     fields = {"gossip_rounds": 1, "reentry": reentry, "method": Retrain()}
-    if reentry == "maintain":
-        fields["maintain_steps"] = 1
     outcome = unlearn(run, REQUEST, AtPeer(**fields))
     certificate = outcome.certificate
     assert certificate is not None
@@ -515,19 +418,15 @@ def test_a_method_cannot_talk_itself_out_of_the_network(run):
 
 
 def test_neighbours_charge_nothing_to_the_owners_ledger(run):
-    outcome = unlearn(run, REQUEST, AtPeer(method=Noised(), reentry="notify"))
+    outcome = unlearn(run, REQUEST, AtPeer(method=Noised(), reentry="all"))
     assert {entry.owner for entry in outcome.ledger.entries} == {f"peer:{OWNER}"}
 
 
-def test_alone_the_methods_own_claim_stands_but_not_when_steps_are_repeated():
+def test_alone_the_methods_own_claim_stands():
     run = network("single", sizes=[40])
     request = ForgetRequest.samples(peer=0, indices=[1, 2])
     alone = unlearn(run, request, AtPeer(method=Noised()))
     assert alone.certificate.status == "exact"
-    again = AtPeer(
-        method=Noised(), reentry="maintain", maintain_steps=1, gossip_rounds=1
-    )
-    assert unlearn(run, request, again).certificate.status == "heuristic"
 
 
 def test_an_adaptive_request_is_noted(run):
@@ -544,16 +443,10 @@ def test_an_adaptive_request_is_noted(run):
     ("fields", "message"),
     [
         ({"reentry": "everywhere"}, "reentry.*everywhere"),
-        ({"share_forget": True}, "share_forget.*notify"),
-        ({"maintain_steps": 2}, "maintain_steps.*reentry='maintain'"),
-        ({"reentry": "maintain", "gossip_rounds": 1}, "maintain_steps.*got 0"),
-        ({"reach": 2}, "reach.*notify"),
-        ({"reach": 0, "reentry": "notify"}, "reach"),
         ({"rewind_rounds": 2}, "rewind_rounds.*rewind_network"),
         ({"influence_threshold": 0.1}, "influence_threshold.*rewind_network"),
         ({"counterpart": FineTune()}, "counterpart.*all"),
         ({"reentry": "rewind_network"}, "method.*fine-tune, which would not run"),
-        ({"maintain_threshold": float("nan")}, "maintain_threshold"),
         ({"gossip_after": "rest"}, "gossip_after.*rest"),
         ({"influence_weights": "even"}, "influence_weights.*even"),
         ({"dissemination": "pigeon"}, "dissemination.*pigeon"),
@@ -595,10 +488,6 @@ def test_the_same_draws_give_the_same_bits(reentry, run):
     fields = {"reentry": reentry, "method": TUNE}
     if reentry == "rewind_network":
         fields["method"] = Original()
-    if reentry in ("scaled", "maintain"):
-        fields["gossip_rounds"] = 1
-    if reentry == "maintain":
-        fields["maintain_steps"] = 1
     first, second = (unlearn(run, REQUEST, AtPeer(**fields)) for _ in range(2))
     assert torch.equal(first.state.params, second.state.params)
     assert first.certificate == second.certificate
@@ -618,9 +507,9 @@ def test_a_pinned_change_claims_nothing_of_the_shared_model(method):
     assert any("never sent" in line for line in pinned.certificate.exposure)
 
 
-def test_neighbours_that_are_told_add_no_noise_of_their_own():
+def test_neighbours_add_no_noise_of_their_own():
     run = opposed_run(peers=4)
-    protocol = AtPeer(method=R2d(epsilon=1.0), reentry="notify")
+    protocol = AtPeer(method=R2d(epsilon=1.0), reentry="all")
     request = ForgetRequest.samples(peer=0, indices=[0, 1])
     outcome = unlearn(run, request, protocol)
     assert {entry.owner for entry in outcome.ledger.entries} == {"peer:0"}
@@ -641,12 +530,11 @@ def test_a_claim_on_features_names_their_extractor(method):
     assert {e.status for e in outcome.ledger.entries} <= {"certified_conditional"}
 
 
-@pytest.mark.parametrize("reentry", ["scaled", "delta"])
+@pytest.mark.parametrize("reentry", ["delta", "mean_delta"])
 def test_alone_nothing_of_the_old_model_is_in_the_new_ones_rounding(reentry):
     run = opposed_run()
     request = ForgetRequest.samples(peer=0, indices=[0, 1])
-    rounds = 1 if reentry == "scaled" else 0
-    protocol = AtPeer(method=Retrain(), reentry=reentry, gossip_rounds=rounds)
+    protocol = AtPeer(method=Retrain(), reentry=reentry)
     plain = unlearn(run, request, AtPeer(method=Retrain()))
     again = unlearn(run, request, protocol)
     assert torch.equal(again.state.params, plain.state.params)

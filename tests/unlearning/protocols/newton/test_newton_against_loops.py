@@ -28,7 +28,7 @@ from uneven_network import (
 
 from dfl_unlearn import NewtonFisher
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.errors import DflUnlearnError, ResidualExceedsCapError
+from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.unlearning.certificates import dsgd_fixed_point
 from dfl_unlearn.unlearning.certificates.correction_weights import (
@@ -37,21 +37,10 @@ from dfl_unlearn.unlearning.certificates.correction_weights import (
 )
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
-from dfl_unlearn.unlearning.protocols.newton import (
-    correction_solvers,
-    local_model_variants,
-    requester_only_variant,
-    shared_solve,
-)
+from dfl_unlearn.unlearning.protocols.newton import correction_solvers, shared_solve
 
 CAP = 30.0  # loose, so that one step is enough
 NEWTON = NewtonFisher(residual_cap=CAP, recovery_rounds=0)
-ALONE = replace(NEWTON, scope="view_joint", curvature="local")
-STACKED = {
-    "target": "dsgd_fixed_point",
-    "curvature": "linearized_gossip",
-    "noise_placement": "independent",
-}
 STD = 1.01 * CAP * UNIT_STD
 DISTANCE = "distance to the exact minimizer"
 
@@ -102,60 +91,18 @@ def test_the_preset_of_the_paper_takes_the_published_step(kind, weighting):
     assert_close(moves, expected - removal.models)
 
 
-@pytest.mark.parametrize(
-    "curvature",
-    ["exact_cg", "local", "block", "empirical_fisher", "full_empirical_fisher"],
-)
-def test_unchecked_steps_solve_with_the_named_curvature(curvature):
+def test_unchecked_steps_solve_with_the_damped_hessian():
     removal = Removal()
     settings = {"damping": 0.4, "newton_steps": 3, "assume_stationary": True}
-    outcome = removal.unlearn(replace(NEWTON, curvature=curvature, **settings))
+    outcome = removal.unlearn(replace(NEWTON, **settings))
     theta = removal.theta
-    own = removal.after * (OWNER == 2)
     for _ in range(3):
         gradients = np.array([SAMPLES.gradient(theta, z) for z in range(len(OWNER))])
-        fisher = gradients.T * removal.after @ gradients
-        matrix = {
-            "local": SAMPLES.hessian_sum(theta, own / own.sum()),
-            "empirical_fisher": np.diag(np.diag(fisher)),
-            "full_empirical_fisher": fisher,
-        }.get(curvature, SAMPLES.hessian_sum(theta, removal.after))
+        matrix = SAMPLES.hessian_sum(theta, removal.after)
         change = (removal.after - removal.before) @ gradients
         theta = theta - solve(matrix + (L2 + 0.4) * np.eye(P), change)
     assert_close(before_noise(outcome) - removal.theta, theta - removal.theta, 1e-5)
     assert_close(measured(outcome, DISTANCE), norm(removal.gradient(theta)) / L2, 1e-5)
-
-
-def test_the_local_curvature_has_the_total_weight_of_a_fixed_divisor():
-    removal = Removal("fixed")
-    outcome = removal.unlearn(
-        replace(NEWTON, curvature="local", assume_stationary=True)
-    )
-    own = removal.after * (OWNER == 2)
-    hessian = SAMPLES.hessian_sum(removal.theta, own * removal.after.sum() / own.sum())
-    move = -solve(hessian + L2 * np.eye(P), removal.part(2))
-    assert_close(before_noise(outcome) - removal.theta, move, 1e-5)
-
-
-@pytest.mark.parametrize("proven", [True, False])
-def test_the_neumann_series_is_long_enough_for_one_digit(proven, monkeypatch):
-    removal = Removal()
-    smoothness = SAMPLES.radius(removal.keep) ** 2 / 2 + L2
-    if not proven:
-        monkeypatch.setattr(correction_solvers, "proven_smoothness", lambda _: None)
-        monkeypatch.setattr(
-            correction_solvers, "largest_eigenvalue", lambda *_, **__: 7
-        )
-        smoothness = 2 * 7
-    protocol = replace(NEWTON, curvature="lissa", damping=2.0, assume_stationary=True)
-    with spy(correction_solvers, "lissa") as series:
-        outcome = removal.unlearn(protocol)
-    steps = math.ceil((smoothness + 2) / (L2 + 2) * math.log(10))
-    assert_close(series.call_args.kwargs["scale"], smoothness + 2)
-    assert series.call_args.kwargs["steps"] == steps
-    change = SAMPLES.gradient_sum(removal.theta, removal.after - removal.before)
-    move = -solve(removal.hessian(removal.theta) + 2 * np.eye(P), change)
-    assert_close(before_noise(outcome) - removal.theta, move, 0.2)
 
 
 @pytest.mark.parametrize(("rounds", "budget"), [(30, 2000), (600, 600 * 46 / 3)])
@@ -179,8 +126,7 @@ def test_a_refit_may_take_a_third_of_retraining(rounds, budget):
     [
         ({}, 0),
         ({"damping": 0.2}, 1 / L2 - 1 / (L2 + 0.2)),
-        ({"curvature": "block"}, 1 / L2),
-        ({"curvature": "lissa"}, 2 / L2),
+        ({"curvature": "kfac"}, 1 / L2),
         ({"curvature": "diag_fisher", "sparsify": 0.5, "damping": 0.2}, 1 / 0.2),
     ],
 )
@@ -204,77 +150,20 @@ def test_the_prior_bound_is_that_of_d6(kind, settings, inverse_error):
         assert f"{bound.total:.6g}" in bound.sentence
 
 
-def requester_curvature(removal):
-    """The matrix A of D7."""
-    length = (removal.kappa * removal.tau + norm(removal.part(2) + removal.decay)) / L2
-    change = np.sqrt(2) * SAMPLES.radius(removal.keep & (OWNER == 2)) * length
-    hessian = SAMPLES.hessian_sum(removal.theta, removal.after * (OWNER == 2))
-    return L2 * np.eye(P) + (1 - np.exp(-change)) / change * hessian
-
-
-@every_removal
-def test_the_requester_alone_takes_the_half_step_of_d7(kind, weighting):
-    removal = Removal(kind, weighting)
-    requester = removal.request.requester
-    others = set(removal.request.peers) - {requester}
-    own = removal.part(requester) + removal.decay
-    decay = norm(removal.decay)
-    solution = own / L2 if others else solve(requester_curvature(removal), own)
-    error = np.sqrt(L2 * own @ solution) / 2
-    if others:
-        # Every owner must fit its public share; the requester needs only half of it.
-        errors = [error - decay / 2, *(norm(removal.part(owner)) for owner in others)]
-        shares = np.array([removal.share(requester) / 2, *map(removal.share, others)])
-        error = max(errors / shares) * shares.sum() + decay / 2
-    residual = removal.kappa * removal.tau
-    outcome = removal.unlearn(ALONE)
-    theta = before_noise(outcome)
-    assert_close(theta - removal.theta, -solution / 2, 1e-7)
-    assert_close(measured(outcome, DISTANCE), (residual + error) / L2, 1e-7)
-    assert norm(theta - removal.minimizer()) <= measured(outcome, DISTANCE)
-    removed = own + sum(map(removal.part, others))
-    assert_close(outcome.trace["gradient_norm"], [residual + norm(removed)])
-    worst = removal.worst_case(SAMPLES.radius()) + decay
-    assert_close(outcome.info["prior_shift_bound"], (residual + worst) / L2)
-    assert_close(outcome.info["prior_bound"], (residual + worst / 2) / L2)
-
-
-def test_an_inexact_solve_of_the_requester_adds_its_residual(monkeypatch):
-    removal = Removal()
-    own = removal.part(2) + removal.decay
-    solution = 0.8 * solve(requester_curvature(removal), own)
-    solved = mock.Mock(x=torch.from_numpy(solution), residuals=(0.2,))
-    monkeypatch.setattr(
-        requester_only_variant, "conjugate_gradient", lambda *_, **__: solved
-    )
-    residual = 0.2 * norm(own)
-    error = (np.sqrt(L2 * own @ solution + norm(own) * residual) + residual) / 2
-    distance = (removal.kappa * removal.tau + error) / L2
-    assert_close(measured(removal.unlearn(ALONE), DISTANCE), distance)
-
-
 def test_a_distance_may_reach_the_cap_but_not_exceed_it():
     removal = Removal()
-    distance = measured(removal.unlearn(ALONE), DISTANCE)
-    outcome = removal.unlearn(replace(ALONE, residual_cap=distance))
-    assert outcome.certificate.status == "certified"
+    one_step = replace(NEWTON, newton_steps_max=1)
+    distance = measured(removal.unlearn(one_step), DISTANCE)
+    stationary = replace(one_step, assume_stationary=True)
+    reached = measured(removal.unlearn(stationary), DISTANCE)
+    for cap, status in (
+        (reached, "certified"),
+        (math.nextafter(reached, 0), "heuristic"),
+    ):
+        outcome = removal.unlearn(replace(stationary, residual_cap=cap))
+        assert outcome.certificate.status == status
     with pytest.raises(ResidualExceedsCapError):
-        removal.unlearn(replace(ALONE, residual_cap=math.nextafter(distance, 0)))
-
-
-def test_rounding_to_float32_is_added_to_a_measured_shift_and_limited_by_the_cap():
-    removal = Removal()
-    state = replace(removal.run.state, params=removal.run.state.params.float())
-    config = replace(removal.run.config, dtype="float32")
-    removal.run = replace(removal.run, state=state, config=config)
-    protocol = replace(NEWTON, calibration="oracle_residual", residual_cap=1e-4)
-    outcome = removal.unlearn(protocol)
-    rounding = 2 * 2.0**-23 * outcome.info["model_norm"]
-    assert_close(
-        outcome.certificate.sensitivity, measured(outcome, DISTANCE) + rounding
-    )
-    with pytest.raises(ResidualExceedsCapError, match="float64"):
-        removal.unlearn(replace(protocol, residual_cap=90 * rounding))
+        removal.unlearn(replace(one_step, residual_cap=distance / 1e3))
 
 
 def influence_weights(removal, how):
@@ -315,15 +204,7 @@ def test_traced_weights_are_each_peers_multiple_of_the_mean_response():
     assert_close(influence_weights(removal, "empirical")[0], norms / norms.mean())
 
 
-@pytest.mark.parametrize(
-    ("placement", "scope"),
-    [
-        ("broadcast_correction", "release"),
-        ("independent", "release"),
-        ("independent", "joint"),
-    ],
-)
-def test_local_models_get_their_multiples_and_the_noise_of_d8(placement, scope):
+def test_local_models_get_the_correction_and_the_noise_of_d8():
     removal = Removal()
     topology = removal.run.topology
     mixing = topology.weights.toarray()
@@ -333,43 +214,30 @@ def test_local_models_get_their_multiples_and_the_noise_of_d8(placement, scope):
     corrected_mean = before_noise(removal.unlearn(mean_only))
     protocol = replace(
         mean_only,
-        noise_placement=placement,
-        scope=scope,
+        noise_placement="broadcast_correction",
+        scope="release",
         align_to=disagreement * rho**2.5,
-        dissemination="gossip_average",
     )
     with spy(shared_solve, "correct_mean_model") as solver:
         outcome = removal.unlearn(protocol)
     assert_close(solver.call_args.kwargs["target"], CAP * L2 / 10)
-    received = N * np.linalg.matrix_power(mixing, topology.mixing_rounds())[:, 2]
-    weights = influence_weights(removal, "resolvent")[0] * received
     aligned = np.linalg.matrix_power(mixing, 3) @ removal.models
-    corrected = aligned + np.outer(weights, corrected_mean - removal.theta)
-    if placement == "independent":
-        stds = np.full(N, STD * np.sqrt(N if scope == "joint" else 1))
-        noise = np.array([noise_of(outcome, at=peer).numpy() for peer in range(N)])
-    else:
-        stds = STD * weights / weights.min()
-        noise = noise_of(outcome).numpy()
-    assert_close(outcome.state.params, corrected + stds[:, None] * noise)
+    corrected = aligned + corrected_mean - removal.theta
+    assert_close(outcome.state.params, corrected + STD * noise_of(outcome).numpy())
     spread = norm(corrected - corrected_mean, axis=1).max()
     distance = norm(removal.gradient(corrected_mean)) / L2 + spread
     assert_close(measured(outcome, DISTANCE), distance)
     certificate = outcome.certificate
     assert_close(certificate.noise_std / certificate.sensitivity, UNIT_STD)
-    assert_close(outcome.info["expected_noise_norm"], np.sqrt(P * np.mean(stds**2)))
+    assert_close(outcome.info["expected_noise_norm"], STD * np.sqrt(P))
 
 
-@pytest.mark.parametrize(
-    ("settings", "coordinates", "releases"),
-    [({}, P, 1), ({"noise_placement": "independent"}, P, N), (STACKED, N * P, 1)],
-)
-def test_secure_noise_covers_the_grid_of_every_release(settings, coordinates, releases):
-    protocol = replace(NEWTON, noise_mode="secure", **settings)
+def test_secure_noise_covers_the_grid_of_the_release():
+    protocol = replace(NEWTON, noise_mode="secure")
     certificate = Removal().unlearn(protocol).certificate
     multiplier = gaussian_noise_std(**PRIVACY, sensitivity=1 + 1e-9, method="rdp")
-    grid = 2 ** np.floor(np.log2(1.01 * CAP * multiplier * np.sqrt(releases) / 1024))
-    shift = (1.01 * CAP + grid * np.sqrt(coordinates)) * np.sqrt(releases)
+    grid = 2 ** np.floor(np.log2(1.01 * CAP * multiplier / 1024))
+    shift = 1.01 * CAP + grid * np.sqrt(P)
     assert_close(certificate.sensitivity, shift)
     assert_close(certificate.noise_std, shift * multiplier, 1e-12)
     assert_close(certificate.rdp, np.array(certificate.rdp_orders) / 2 / multiplier**2)
@@ -422,16 +290,11 @@ def test_the_stack_takes_the_steps_of_d9(kind, cap, least_steps, monkeypatch):
         move, degree = stack.step(models)
         models = models + move
         degrees.append(degree)
-    protocol = replace(NEWTON, residual_cap=cap, newton_steps=least_steps, **STACKED)
-    outcome = stack.removal.unlearn(protocol)
-    noise = outcome.certificate.noise_std * noise_of(outcome, (N, P))
-    assert_close(outcome.state.params - noise, models)
-    assert_close(outcome.certificate.noise_std, 1.01 * cap * UNIT_STD)
-    distance = measured(outcome, "distance to the exact fixed point")
-    assert_close(distance, norm(stack.residual(models)) / stack.low, 1e-5)
-    assert outcome.cost.solver_iterations == sum(degrees)
-    stated = {a.name: a.value for a in outcome.certificate.assumptions}
-    assert stated["strong convexity (lambda)"] == L2 + 0.2
+    start = torch.from_numpy(stack.removal.models)
+    path = dsgd_fixed_point.newton_solve_fixed_point(
+        stack.equation, start, target=cap * stack.low, least_steps=least_steps
+    )
+    assert_close(path.state, models)
 
 
 def test_a_step_of_the_stack_is_halved_until_the_residual_falls(monkeypatch):
@@ -464,24 +327,6 @@ def test_objective_perturbation_masks_the_gradient_of_d26():
     hidden = HiddenGradient(**PRIVACY)
     assert_close(hidden.cap(3.0), 3.0 / UNIT_STD)
     assert_close(hidden.left_over(0.4), 0.4 * PRIVACY["delta"])
-
-
-def test_the_requesters_bound_covers_the_rounding_of_the_model_and_the_step():
-    removal = Removal()
-    correct = requester_only_variant.correct_from_owner_data_only
-    fine = correct(removal.run, removal.request)
-    with mock.patch.object(torch, "finfo", return_value=torch.finfo(torch.float16)):
-        coarse = correct(removal.run, removal.request)
-    margin = 4 * 2.0**-10 * (norm(removal.theta) + norm(fine.move))
-    assert_close(coarse.distance - fine.distance, margin)
-
-
-def test_one_peer_without_a_share_of_the_noise_is_rejected(monkeypatch):
-    weights = np.array([2.0, 1.5, 1.0, 0.0, 0.5])
-    monkeypatch.setattr(local_model_variants, "correction_weights", lambda *_: weights)
-    protocol = replace(NEWTON, noise_placement="broadcast_correction", scope="release")
-    with pytest.raises(DflUnlearnError, match="peer 3"):
-        Removal().unlearn(protocol)
 
 
 @pytest.mark.parametrize("policy", ["published_state", "secret_state"])

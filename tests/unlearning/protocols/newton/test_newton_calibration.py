@@ -9,15 +9,8 @@ from minimizer import exact_minimizer
 from networks import blobs
 from noises import measured, noise_of
 
-from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    InvalidPrivacyParameterError,
-    UnsupportedRequestError,
-)
-from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -49,70 +42,17 @@ def distance(outcome):
 
 
 @pytest.mark.parametrize(
-    ("calibration", "epsilon", "scale"),
-    [
-        ("analytic", 1.0, 3.7306316348),
-        ("rdp", 1.0, 4.0453853689),
-        ("analytic", 0.5, 7.0318266756),
-        ("classic", 0.5, 9.6896105252),
-    ],
+    ("epsilon", "scale"), [(1.0, 3.7306316348), (0.5, 7.0318266756)]
 )
-def test_noise_for_one_unit_of_the_cap(run, calibration, epsilon, scale):
-    """By bisection of the exact delta, and by the closed formulas."""
-    protocol = NewtonFisher(calibration=calibration, epsilon=epsilon)
+def test_noise_for_one_unit_of_the_cap(run, epsilon, scale):
+    """By bisection of the exact delta."""
+    protocol = NewtonFisher(epsilon=epsilon)
     certificate = unlearn(run, REQUEST, protocol).certificate
     assert certificate.status == "certified"
     assert certificate.epsilon == epsilon
     assert certificate.noise_std / certificate.sensitivity == pytest.approx(
         scale, rel=1e-9
     )
-
-
-def test_the_classic_formula_is_for_small_epsilon_only():
-    with pytest.raises(InvalidPrivacyParameterError, match="too little noise"):
-        NewtonFisher(calibration="classic")
-    with pytest.raises(InvalidArgumentError, match="calibration"):
-        NewtonFisher(calibration="gdp")
-
-
-def test_a_rdp_calibration_spends_no_more_than_it_says(run):
-    outcome = unlearn(run, REQUEST, NewtonFisher(calibration="rdp"))
-    assert outcome.ledger.epsilon("peer:1", "public", 1e-5) < 1.0
-
-
-@pytest.mark.parametrize("placement", ["broadcast_model", "independent"])
-def test_noise_from_the_measured_bound_proves_nothing(run, placement):
-    protocol = NewtonFisher(
-        calibration="oracle_residual",
-        residual_cap=3.0,
-        noise_placement=placement,
-        recovery_rounds=0,
-    )
-    outcome = unlearn(run, REQUEST, protocol)
-    certificate = outcome.certificate
-    assert certificate.status == "heuristic"
-    assert certificate.epsilon is None
-    assert certificate.nominal_epsilon == 1.0
-    assert certificate.bound == "a_posteriori"
-    assert certificate.reasons == ("noise from a public number: violated",)
-    assert "scale depends on the forget set" in str(certificate)
-    seen = distance(outcome) + measured(outcome, "rounding of the released model")
-    assert seen < 3.0  # the cap
-    seen *= np.sqrt(5) if placement == "independent" else 1.0
-    assert certificate.sensitivity == pytest.approx(seen, rel=1e-12)
-    assert certificate.noise_std == gaussian_noise_std(
-        1.0, 1e-5, certificate.sensitivity
-    )
-    assert {e.status for e in outcome.ledger.entries} == {"heuristic"}
-
-
-def test_noise_from_the_measured_bound_needs_one():
-    model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(4,), l2=0.01)
-    deep = simulate("ring", DATA, model, replace(CONFIG, rounds=2))
-    protocol = NewtonFisher(calibration="oracle_residual", damping=3.0)
-    with pytest.raises(UnsupportedRequestError, match="where no bound is measured"):
-        unlearn(deep, REQUEST, protocol)
-    assert deep.ledger.entries == ()
 
 
 # --- the source's preset -----------------------------------------------------------
@@ -154,16 +94,8 @@ def test_above_the_cap_it_stays_heuristic_and_keeps_by_how_much(run):
     assert bound not in str(certificate)
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"recovery_rounds": 1},
-        {"recovery_rounds": 0, "influence_weights": "resolvent"},
-    ],
-    ids=["recovery", "weights"],
-)
-def test_nothing_is_summed_to_check_what_cannot_be_certified(run, changes):
-    protocol = replace(NewtonFisher.preset("wu2026"), residual_cap=50.0, **changes)
+def test_nothing_is_summed_to_check_what_cannot_be_certified(run):
+    protocol = NewtonFisher.preset("wu2026", residual_cap=50.0)
     outcome = unlearn(run, REQUEST, protocol)
     assert outcome.certificate.status == "heuristic"
     assert "gradient" not in {m.kind for m in outcome.messages}

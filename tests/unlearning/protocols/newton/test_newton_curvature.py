@@ -18,9 +18,7 @@ from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     ResidualExceedsCapError,
-    SolverDivergedError,
     UnsupportedModelError,
-    UnsupportedRequestError,
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
@@ -35,15 +33,7 @@ CONFIG = SimulationConfig(rounds=8, local=LocalSteps(batch_size=5), evaluate_eve
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 TREE = 2 * (5 - 1)  # messages of one sum over all peers
 
-SURROGATES = [
-    "lissa",
-    "diag_fisher",
-    "empirical_fisher",
-    "block",
-    "kfac",
-    "full_empirical_fisher",
-    "local",
-]
+SURROGATES = ["diag_fisher", "kfac"]
 every_surrogate = pytest.mark.parametrize("curvature", SURROGATES)
 
 
@@ -121,9 +111,8 @@ def test_a_network_is_heuristic_with_the_error_named(deep, curvature):
     assert certificate.epsilon is None
     assert certificate.nominal_epsilon == 1.0
     assert certificate.bound == "none"
-    name = "curvature" if curvature in ("lissa", "local") else "Fisher"
-    assert f"{name} error: estimated" in certificate.reasons
-    assert assumption(certificate, f"{name} error").value == f"{curvature}, damping 3"
+    assert "Fisher error: estimated" in certificate.reasons
+    assert assumption(certificate, "Fisher error").value == f"{curvature}, damping 3"
     before, after = outcome.trace["gradient_norm"]
     assert after < before
     assert outcome.state.params.isfinite().all()
@@ -137,30 +126,6 @@ def test_the_same_seed_gives_the_same_bits(deep, curvature):
     second = unlearn(deep, REQUEST, protocol)
     assert state_digest(first.state) == state_digest(second.state)
     assert first.certificate == second.certificate
-
-
-@pytest.mark.slow
-def test_other_draws_give_another_series_but_the_same_claim(convex):
-    protocol = NewtonFisher(curvature="lissa", residual_cap=0.05, newton_steps_max=60)
-    other = ForgetRequest.samples(peer=1, indices=[0, 4], request_id="again")
-    first, second = (unlearn(convex, r, protocol) for r in (REQUEST, other))
-    distances = {
-        measured(o, "distance to the exact minimizer") for o in (first, second)
-    }
-    assert len(distances) == 2
-    assert first.certificate.noise_std == second.certificate.noise_std
-
-
-def test_a_block_of_a_linear_model_is_newtons_method(convex):
-    steps = [
-        len(
-            unlearn(
-                convex, REQUEST, NewtonFisher(curvature=how, residual_cap=1e-6)
-            ).trace["gradient_norm"]
-        )
-        for how in ("block", "exact_cg")
-    ]
-    assert steps[0] <= steps[1]
 
 
 def test_factors_of_convolutions_correct_a_small_network_and_norms_are_refused():
@@ -223,10 +188,7 @@ def sizes(outcome, kind):
     ("curvature", "kind", "floats", "gradients"),
     [
         ("diag_fisher", "fisher diagonal", 43, 1),
-        ("empirical_fisher", "fisher diagonal", 43, 1),
-        ("block", "fisher blocks", 28**2 + 15**2, 3),
         ("kfac", "kronecker factors", 7**2 + 4**2 + 5**2 + 3**2, 3),
-        ("full_empirical_fisher", "fisher matrix", 43**2, 1),
     ],
 )
 def test_a_sum_of_the_curvature_is_sent_once_per_step(
@@ -245,31 +207,6 @@ def test_a_sum_of_the_curvature_is_sent_once_per_step(
     assert outcome.cost.hvps == outcome.cost.solver_iterations == 0
 
 
-def test_the_requesters_own_curvature_sends_nothing_and_reads_its_rows_alone(deep):
-    protocol = NewtonFisher(curvature="local", damping=3.0, recovery_rounds=0)
-    outcome = unlearn(deep, REQUEST, protocol)
-    kinds = {m.kind for m in outcome.messages}
-    assert kinds == {"mean model", "gradient", "noised model"}
-    own = int(DATA.sizes[1]) - 2
-    assert outcome.cost.hvps == own * outcome.cost.solver_iterations
-    assert outcome.cost.solver_iterations == len(outcome.trace["solver_residual"]) > 0
-
-
-def test_every_product_of_a_series_is_a_sum_over_all_peers(convex, deep):
-    protocol = NewtonFisher(curvature="lissa", damping=3.0, recovery_rounds=0)
-    outcome = unlearn(deep, REQUEST, protocol)
-    rows, series = int(DATA.sizes.sum()) - 2, outcome.cost.solver_iterations
-    assert series > 0
-    assert outcome.cost.hvps == 20 * rows + 64 * series  # power iteration first
-    assert sizes(outcome, "curvature product") == [8 * 43] * ((20 + series) * TREE)
-    protocol = NewtonFisher(
-        curvature="lissa", damping=3.0, recovery_rounds=0, residual_cap=10.0
-    )
-    outcome = unlearn(convex, REQUEST, protocol)  # its scale is proven instead
-    assert outcome.cost.hvps == 64 * outcome.cost.solver_iterations
-    assert sizes(outcome, "largest input norm") == [8] * TREE
-
-
 # --- refusals ------------------------------------------------------------------------
 
 
@@ -284,37 +221,20 @@ def run_of(module, data=DATA):
     return simulate("ring", data, model, SimulationConfig(rounds=1, evaluate_every=0))
 
 
-def test_layers_and_sizes_that_do_not_fit_are_refused_before_any_work(monkeypatch):
+def test_layers_that_do_not_fit_are_refused_before_any_work(monkeypatch):
     monkeypatch.setattr(
         "dfl_unlearn.unlearning.protocols.newton.mean_model_variant.MeanModelVariant.correct",
         None,
     )
     normed = run_of(nn.Sequential(nn.Linear(6, 4), nn.LayerNorm(4), nn.Linear(4, 3)))
     refused(normed, UnsupportedModelError, "got LayerNorm", curvature="kfac")
-    wide = run_of(nn.Sequential(nn.Linear(6, 700), nn.ReLU(), nn.Linear(700, 3)))
-    refused(wide, UnsupportedModelError, "layer '0' .* got 4900", curvature="block")
-    refused(wide, UnsupportedModelError, "7003", curvature="full_empirical_fisher")
-
-
-def test_a_requester_without_rows_has_no_curvature(convex):
-    refused(
-        convex,
-        UnsupportedRequestError,
-        "retains no samples, got peer 3",
-        curvature="local",
-        request=ForgetRequest.whole_peer(3),
-    )
-
-
-def test_a_series_over_negative_curvature_is_refused(deep):
-    refused(deep, SolverDivergedError, "raise damping", curvature="lissa", damping=0.01)
 
 
 def test_only_diagonals_are_made_sparse(deep):
     with pytest.raises(InvalidHyperparameterError, match="curvature='kfac'"):
         NewtonFisher(curvature="kfac", sparsify=0.5, damping=1.0)
-    protocol = NewtonFisher(curvature="empirical_fisher", sparsify=0.5, damping=3.0)
+    protocol = NewtonFisher(curvature="diag_fisher", sparsify=0.5, damping=3.0)
     certificate = unlearn(deep, REQUEST, protocol).certificate
     assert assumption(certificate, "Fisher error").value == (
-        "empirical_fisher, damping 3, 0.5 of it kept"
+        "diag_fisher, damping 3, 0.5 of it kept"
     )

@@ -545,14 +545,6 @@ def test_a_regression_in_natural_units_is_certified(protocol, unit):
     assert (outcome.state.mean() - exact).norm() < 0.01 * exact.norm()
 
 
-def test_a_cap_below_the_rounding_that_scales_the_noise_is_refused(run):
-    protocol = NewtonFisher(residual_cap=1e-6, calibration="oracle_residual")
-    with pytest.raises(ResidualExceedsCapError, match="Train in float64") as caught:
-        unlearn(run, REQUEST, protocol)
-    assert "rounding may move the model by" in caught.value.evidence
-    assert "rounding may" not in str(caught.value)
-
-
 def test_after_a_refusal_claims_on_the_same_rows_are_conditional(run):
     """Whoever asks again with another cap chooses it by the forgotten rows."""
     with pytest.raises(ResidualExceedsCapError, match="samples is conditional"):

@@ -33,9 +33,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     Curvature,
     NewtonScope,
-    NoiseCalibration,
     NoisePlacement,
-    Target,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
@@ -81,30 +79,19 @@ def grid():
     found = []
     for values in itertools.product(
         get_args(NewtonScope),
-        get_args(Target),
         get_args(Curvature),
         get_args(NoisePlacement),
-        get_args(NoiseCalibration),
         (False, True),
-        ("uniform", "resolvent"),
         (0, 1),
-        (False, True),
     ):
-        scope, target, curvature, placement, calibration, *rest = values
-        stationary, weights, recovery, secure = rest
-        if placement == "broadcast_model" and weights != "uniform":
-            continue  # not read there
+        scope, curvature, placement, stationary, recovery = values
         fields = {
             "epsilon": 0.7,
             "scope": scope,
-            "target": target,
             "curvature": curvature,
             "noise_placement": placement,
-            "calibration": calibration,
             "assume_stationary": stationary,
-            "influence_weights": weights,
             "recovery_rounds": recovery,
-            "assume_secure_aggregation": secure,
             "residual_cap": 30.0,
         }
         try:
@@ -117,7 +104,7 @@ def grid():
 def attempt(kind, request, protocol):
     """One outcome, or None where it is refused; networks need some damping."""
     run = run_of(kind).replaced(refusals=Refusals())
-    if kind != "convex" and not (protocol.alone or protocol.stacked):
+    if kind != "convex":
         protocol = replace(protocol, damping=2.0)
     try:
         return unlearn(run, REQUESTS[request], protocol)
@@ -144,7 +131,7 @@ def check(kind, request, outcome):
     stored = json.loads(certificate.to_json())
     assert Certificate.from_json(certificate.to_json()) == certificate
     assert {e.status for e in outcome.ledger.entries} == {certificate.status}
-    if weak or kind != "convex" or protocol.calibration == "oracle_residual":
+    if weak or kind != "convex":
         assert certificate.status == stored["status"] == "heuristic"
         assert certificate.epsilon is certificate.delta is None
         assert stored["epsilon"] is stored["delta"] is None
@@ -157,7 +144,7 @@ def check(kind, request, outcome):
             )
         return
     expected = "certified"
-    if trusted or request == "adaptive" or protocol.assume_secure_aggregation:
+    if trusted or request == "adaptive":
         expected = "certified_conditional"
     assert certificate.status == stored["status"] == expected
     assert (certificate.epsilon, certificate.delta) == (0.7, 1e-5)
@@ -175,19 +162,17 @@ def check(kind, request, outcome):
 
 
 def sampled(kind, request):
-    """Every 61st combination, a different set for each kind and request."""
+    """Every 5th combination, a different set for each kind and request."""
     shift = 19 * KINDS.index(kind) + 5 * list(REQUESTS).index(request)
-    return grid()[shift % 61 :: 61]
+    return grid()[shift % 5 :: 5]
 
 
 @pytest.mark.long
 def test_the_grid_is_no_empty_one():
-    fields = [(p.scope, p.curvature, p.noise_placement, p.calibration) for p in grid()]
-    for position, kind in enumerate(
-        (NewtonScope, Curvature, NoisePlacement, NoiseCalibration)
-    ):
+    fields = [(p.scope, p.curvature, p.noise_placement) for p in grid()]
+    for position, kind in enumerate((NewtonScope, Curvature, NoisePlacement)):
         assert {f[position] for f in fields} == set(get_args(kind))
-    assert len(grid()) > 500
+    assert len(grid()) > 30
 
 
 @pytest.mark.matrix(cover=["kind"])

@@ -56,7 +56,7 @@ def assert_same_route(walk, token):
 
 
 @pytest.mark.parametrize("plan", PLANS)
-@pytest.mark.parametrize("visit", ["exclude", "relay", "noisy"])
+@pytest.mark.parametrize("visit", ["exclude", "relay"])
 def test_a_random_walk_waits_detours_and_resumes_by_the_rules(plan, visit):
     run, draws = run_and_faults(plan)
     chain = walk_matrix(run.topology, "mh", avoid=0 if visit == "exclude" else None)
@@ -69,18 +69,16 @@ def test_a_random_walk_waits_detours_and_resumes_by_the_rules(plan, visit):
             0,
             clock=token.clock,
             restart=0.2,
-            avoids=visit == "exclude",
             relays=visit == "relay",
             request_id="r0",
             generator=ours,
-        ).walk(20, 4)
+        ).walk(20)
         token.walk(
             chain.toarray(),
             theirs,
             hops=20,
             restart=0.2,
-            natural_visit=visit,
-            max_visits=4,
+            relays=visit == "relay",
         )
         assert_same_route(walk, token)
 

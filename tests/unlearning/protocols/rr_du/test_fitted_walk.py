@@ -24,8 +24,8 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.protocols.rr_du.noised_start import NoisedStart
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
-from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
 REQUEST = ForgetRequest.whole_peer(1)
@@ -60,8 +60,8 @@ def test_the_start_goes_from_the_initial_to_the_trained_model_as_epsilon_grows()
 
 def test_what_is_released_of_any_two_models_is_within_the_sensitivity():
     run = trained()
-    variant = choose_variant(RrDu(), run)
-    seen = [variant.project_model(variant.initial + far) for far in (1e3, -1e3)]
+    start = NoisedStart.of(RrDu(), run)
+    seen = [start.clipped(start.centre + far) for far in (1e3, -1e3)]
     claimed = unlearn(run, REQUEST, RrDu(hops=1)).certificate.sensitivity
     assert 0.999 * claimed < float((seen[0] - seen[1]).norm()) <= claimed
 
@@ -86,7 +86,7 @@ def test_weights_of_a_model_that_was_trained_elsewhere_are_no_start():
     run = trained()
     model = run.model.starting_from(run.state.params[0])
     brought = TrainedRun.from_states(run.topology, run.data, model, run.state.params)
-    centre = choose_variant(RrDu(), brought).initial
+    centre = NoisedStart.of(RrDu(), brought).centre
     assert torch.equal(centre.float(), run.model.init(run.rng))
 
 
@@ -97,9 +97,7 @@ def test_a_walk_reads_between_a_tenth_and_a_third_of_retraining(rounds):
     assert 0.099 <= pace.hops * pace.rows / (rounds * 3 * 32) <= 1 / 3
 
 
-@pytest.mark.parametrize(
-    "fields", [{"learning_rate": 0.3}, {"relearning": "plain"}, {"residual_cap": 9.0}]
-)
+@pytest.mark.parametrize("fields", [{"learning_rate": 0.3}, {"relearning": "plain"}])
 def test_steps_that_were_asked_for_are_taken_as_they_stand(fields):
     protocol, one = RrDu(**fields), torch.ones(1, dtype=torch.float64)
     pace = WalkSchedule.of(protocol, trained(), REQUEST)
@@ -113,16 +111,6 @@ def test_the_rate_is_squared_distance_over_weighted_gradients():
     assert rule.step(0 * one, 0 * one) == 0
     assert float(rule.step(one, 3 * one)) == pytest.approx(3 * 1 / 3)
     assert float(rule.step(2 * one, 2 * one)) == pytest.approx(2 * 4 / 5)
-
-
-@pytest.mark.parametrize(
-    ("model", "status"), [("logistic", "certified_conditional"), ("mlp", "heuristic")]
-)
-def test_a_cap_on_trust_is_no_claim_for_a_neural_network(model, status):
-    protocol = RrDu(delta0="assumed", residual_cap=0.01, hops=2)
-    claim = unlearn(trained(model), REQUEST, protocol).certificate
-    assert claim.status == status
-    assert (claim.epsilon is None) == (status == "heuristic")
 
 
 @pytest.mark.long
@@ -199,8 +187,6 @@ def test_class_weights_are_certified_only_if_they_saw_no_data(loss):
     assert status_with(loss, "these_data") == "heuristic"
 
 
-def test_a_summed_loss_needs_the_ball_and_steps_on_the_retain_set():
+def test_a_summed_loss_is_certified():
     loss = nn.CrossEntropyLoss(reduction="sum")
     assert status_with(loss, None) == "certified"
-    assert status_with(loss, None, alignment="lightweight", clip_norm=1) == "heuristic"
-    assert status_with(loss, None, residual_cap=9.0) == "heuristic"

@@ -100,7 +100,7 @@ def test_the_laps_do_not_depend_on_the_size_of_the_forget_set():
     "fields",
     [
         {"hops": 3600},
-        {"walk": "mh"},
+        {"local_batches": 2},
         {"restart_probability": 0.1},
         {"optimizer": "adam"},
     ],

@@ -6,10 +6,9 @@ import networkx as nx
 import numpy as np
 import pytest
 from faulty_runs import asked, network, plan_of, ring
-from noises import measured
 from oracles.softmax_objective import SoftmaxSamples
 
-from dfl_unlearn import NewtonFisher, RrDu, unlearn
+from dfl_unlearn import Lamri2026, NewtonFisher, RrDu, unlearn
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
@@ -129,9 +128,7 @@ def test_a_holder_that_is_back_in_time_goes_on():
 
 
 def test_a_noised_visit_that_is_done_over_is_charged_again():
-    protocol = RrDu(
-        hops=30, alignment="lightweight", clip_norm=1.0, restart_probability=0.3
-    )
+    protocol = Lamri2026(hops=30, noise_enters="gradient", restart_probability=0.3)
     run = ring(6, plan_of(token_timeout=5))
     hops = route_of(run, protocol).faulty.hops
     visit = next(
@@ -149,9 +146,8 @@ def test_a_noised_visit_that_is_done_over_is_charged_again():
     assert route.faulty.hops[visit + 1].parent == visit - 1
     outcome = unlearn(run, asked(), protocol)
     charged = {e.release_id for e in outcome.ledger.entries}
-    assert len(charged) == len(route.visits)
+    assert len(charged) == len(route.visits) - 1
     assert visit in route.visits
-    assert outcome.certificate.epsilon == pytest.approx(1.0)
 
 
 def test_the_ledger_is_that_of_a_network_without_faults_for_as_many_visits():
@@ -184,11 +180,6 @@ def test_resends_need_as_many_sends_as_coins_say():
         0,
         restart=0.2,
         hops=3_000,
-        walk="uniform",
-        lazy=0.0,
-        natural_visit="exclude",
-        importance=False,
-        max_weight=10.0,
         rng=run.rng,
         request_id="r0",
         draws=run.faults(),
@@ -240,19 +231,6 @@ def test_where_everybody_who_held_the_token_has_left_nobody_is_corrected():
     assert set(outcome.trace["holder"].astype(int)) == held
     assert outcome.status == "incomplete"
     assert outcome.progress.applied == (-1,) * 6
-
-
-def test_the_target_leaves_out_who_left_in_training():
-    run = ring(6, plan_of((3, 3, "leave")))
-    walk = RrDu(hops=40, residual_cap=50.0)
-    outcome = unlearn(run, asked(), walk)
-    assert outcome.pending == (3,)
-    distance = measured(outcome, "distance of the start")
-    assert distance > 0
-    # Leaving out the peer's data changes what the distance is measured to.
-    whole = replace(run, config=replace(run.config, faults=FaultPlan()))
-    there = measured(unlearn(whole, asked(), walk), "distance of the start")
-    assert there != pytest.approx(distance, rel=1e-3)
 
 
 def test_newton_and_the_token_meet_the_same_faults():

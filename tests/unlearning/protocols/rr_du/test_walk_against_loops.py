@@ -1,16 +1,15 @@
-"""The token's models, bounds and noise equal NumPy versions of D5, D14 and D17."""
+"""The token's models and noise equal a NumPy version of D14."""
 
 import math
 from dataclasses import replace
 from functools import cache
 from itertools import product
-from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from networks import blobs, full_batch
-from noises import measured, noise_of
+from noises import noise_of
 from numpy.linalg import norm
 from uneven_network import (
     L2,
@@ -22,54 +21,30 @@ from uneven_network import (
     P,
     Removal,
     assert_close,
-    every_removal,
 )
 
 from dfl_unlearn import ForgetRequest, LocalSteps, RrDu, simulate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.rdp import (
-    DEFAULT_ORDERS,
-    rdp_curve_of,
-    rdp_sampled_gaussian,
-    rdp_to_epsilon,
-)
 from dfl_unlearn.topology.random_walks import draw_lap, walk_matrix
-from dfl_unlearn.unlearning.protocols.rr_du import certificate as walk_certificate
 from dfl_unlearn.unlearning.protocols.rr_du import step_rules
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_laps
-from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
-from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
-from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
-    plan_guarantee,
-    plan_route,
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import (
+    WalkSchedule,
+    initial_parameters,
 )
+from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import plan_route
 
-REQUESTER, HOPS, BALL, CLIP = 2, 30, 0.4, 0.6
+REQUESTER, HOPS, BALL = 2, 30, 0.4
 FITTED = RrDu(hops=HOPS, public_radius=BALL, **PRIVACY)
-PLAIN = replace(FITTED, relearning="plain", learning_rate=0.05, clip_norm=CLIP)
-# At the default restart probability of 1 / N, the requester's visit weight is 1.
-LIGHT = replace(PLAIN, alignment="lightweight", restart_probability=0.23)
+PLAIN = replace(FITTED, relearning="plain", learning_rate=0.05)
 WALKS = {
     "fitted": FITTED,
-    "exact": PLAIN,
-    "corrected": replace(PLAIN, alignment="corrected"),
-    "unclipped": replace(PLAIN, alignment="corrected", clip_norm=None),
-    "lightweight": LIGHT,
-    "relayed": replace(LIGHT, natural_visit="relay", restart_probability=0.15),
-    "subsampled": replace(LIGHT, segment_subsampling=0.4, visit_noise_std=0.3),
-    "trust region": replace(LIGHT, radius=0.2),
-    "adam": replace(LIGHT, optimizer="adam"),
-    "noised step": replace(LIGHT, optimizer="adam", noise_enters="step"),
+    "plain": PLAIN,
+    # At the default restart probability of 1 / N, the requester's visit weight is 1.
+    "restarts": replace(PLAIN, restart_probability=0.23),
+    "adam": replace(PLAIN, optimizer="adam"),
 }
 MARGIN = 1 + 1e-9  # on the ball's diameter, and on calibrated noise
-
-
-@pytest.fixture
-def few_orders(monkeypatch):
-    """Calibrate subsampled visits at whole orders, which need no integral."""
-    orders = (8.0, 16.0, 20.0, 32.0)
-    monkeypatch.setattr(walk_certificate, "DEFAULT_ORDERS", orders)
-    return np.array(orders)
 
 
 def clipped(vector, bound):
@@ -82,15 +57,11 @@ def clipped(vector, bound):
 
 def visit_weights(run, walk):
     """1 / (N pi_v), where pi_v is the long-run fraction of hops with a step at v."""
-    relays = walk.natural_visit == "relay"
-    chain = walk_matrix(
-        run.topology, "mh", avoid=None if relays else REQUESTER
-    ).toarray()
+    chain = walk_matrix(run.topology, "mh", avoid=REQUESTER).toarray()
     restart = walk.restart_probability or 1 / N
     law = home = np.eye(N)[REQUESTER]
     for _ in range(300):
         law = restart * home + (1 - restart) * law @ chain
-    law[REQUESTER] = restart  # a relay takes no step
     return 1 / (N * law)
 
 
@@ -98,14 +69,7 @@ def direction(removal, walk, theta, peer, hop, streams):
     rng = removal.run.rng
     stored = peer == OWNER
     scale = N * removal.after[stored].sum()
-    if peer == REQUESTER and walk.alignment == "lightweight":
-        coin = rng.numpy("method", who=peer, request="r0", round=hop, draw=1).random()
-        if coin >= (walk.segment_subsampling or 1):
-            return np.zeros(P)
-        forgotten = [SAMPLES.gradient(theta, z) for z in np.flatnonzero(~removal.keep)]
-        return -scale * sum(clipped(g, CLIP) for g in forgotten) / stored.sum()
     rows = np.flatnonzero(stored & removal.keep)
-    fraction = len(rows) / stored.sum() if walk.alignment == "corrected" else 1
     size = removal.run.config.local.batch_size * walk.local_batches
     if walk is FITTED and size < len(rows):
         batch = streams[peer].choice(rows, size, replace=False, shuffle=False)
@@ -113,7 +77,7 @@ def direction(removal, walk, theta, peer, hop, streams):
         draws = rng.numpy("method", who=peer, request="r0", round=hop)
         batch = draws.permutation(rows)[:size]
     mean = np.mean([SAMPLES.gradient(theta, row) for row in batch], axis=0)
-    return clipped(scale * (fraction * mean + L2 * theta), walk.clip_norm)
+    return scale * (mean + L2 * theta)
 
 
 def adam_step(directions, rate):
@@ -130,7 +94,6 @@ def dowg_step(directions, models, origin):
     return reach[-1] ** 2 / norm(reach[:, None] * directions) * directions[-1]
 
 
-@pytest.mark.usefixtures("few_orders")
 @pytest.mark.parametrize("name", WALKS)
 def test_every_hop_is_that_of_the_loop(name):
     walk = WALKS[name]
@@ -145,11 +108,11 @@ def test_every_hop_is_that_of_the_loop(name):
     )
     holders = outcome.trace["holder"].astype(int)
     assert set(holders[1:]) == set(range(N))
-    coins = run.rng.numpy("walk", who=REQUESTER, request="r0").random((HOPS - 1, 2))
-    start_std, visit_std = (outcome.info[f"{x}_noise_std"] for x in ("start", "visit"))
-    noises = (noise_of(outcome, at=at).numpy() for at in range(2 * HOPS))
-    origin = NearInitialVariant(walk, run).initial.numpy() * (walk is FITTED)
-    released = clipped(removal.theta - origin, BALL) + start_std * next(noises)
+    start_std = 2 * BALL * UNIT_STD * MARGIN**2
+    assert_close(outcome.certificate.noise_std, start_std)
+    origin = initial_parameters(run).numpy() * (walk is FITTED)
+    noise = start_std * noise_of(outcome).numpy()
+    released = clipped(removal.theta - origin, BALL) + noise
     if walk is FITTED:
         assert origin.any()
         start = origin + released * BALL**2 / (BALL**2 + P * start_std**2)
@@ -161,19 +124,10 @@ def test_every_hop_is_that_of_the_loop(name):
     directions = []
     streams = [run.rng.numpy("method", who=peer, request="r0") for peer in range(N)]
     for hop, peer in enumerate(holders[1:].tolist(), 1):
-        if peer == REQUESTER and coins[hop - 1, 0] >= (
-            walk.restart_probability or 1 / N
-        ):
-            continue
         theta = models[-1]
         directions.append(
             weights[peer] * direction(removal, walk, theta, peer, hop, streams)
         )
-        if peer == REQUESTER and walk.noise_enters == "step":
-            next(noises)  # the ledger's entry for the direction, which has no noise
-            theta = theta - walk.learning_rate * visit_std * next(noises)
-        elif peer == REQUESTER and visit_std:
-            directions[-1] += visit_std * next(noises)
         if walk is FITTED:
             factor = min(20 * hop / HOPS, 1 - hop / HOPS)
             theta = theta - factor * dowg_step(directions, models, origin)
@@ -181,8 +135,6 @@ def test_every_hop_is_that_of_the_loop(name):
             theta = theta - adam_step(directions, walk.learning_rate)
         else:
             theta = theta - walk.learning_rate * directions[-1]
-        if peer == REQUESTER:
-            theta = start + clipped(theta - start, walk.radius)
         assert_close(path[hop], theta)
         models.append(theta)
     assert len(path) == len(models)
@@ -206,113 +158,19 @@ def test_adam_drops_negligible_momentum_every_64_steps():
     assert [k for k in range(1, 140) if adam.step(tiny, tiny) == 0] == [64, 128]
 
 
-def visit_sensitivity(removal):
-    scale = N * removal.after[OWNER == REQUESTER].sum()
-    return 3 / 9 * CLIP * scale * visit_weights(removal.run, LIGHT)[REQUESTER]
-
-
-def assert_curves(claim, certificate, expected):
-    """The certificate and the check of the budget must both have this Rényi cost."""
-    orders = certificate.rdp_orders or DEFAULT_ORDERS
-    checked = sum(
-        rdp_curve_of(each, orders).values for each in claim._equivalent_mechanisms()
-    )
-    np.testing.assert_allclose(checked, expected, rtol=1e-7)
-    if certificate.accountant == "rdp":
-        np.testing.assert_allclose(certificate.rdp, expected, rtol=1e-7)
-
-
 @pytest.mark.parametrize("mode", ["simulated", "secure"])
-@pytest.mark.parametrize(
-    ("settings", "start_share"),
-    [
-        ({}, 1 / 2),
-        ({"max_visits": 2}, 1 / 2),
-        ({"max_visits": 1}, 1),
-        ({"alignment": "exact"}, 1),
-        ({"certify": "transcript"}, 0),
-    ],
-)
-def test_the_start_and_the_visits_share_the_budget_of_d14(settings, start_share, mode):
-    removal = Removal()
-    walk = replace(LIGHT, noise_mode=mode, **settings)
-    claim = plan_guarantee(walk, removal.run, removal.request)
-    visits = np.sum(walk.route(removal.run, removal.request).holders[1:] == REQUESTER)
-    assert visits == walk.max_visits - 1 if walk.max_visits else visits > 2
+def test_the_start_gets_the_noise_of_d14(mode):
+    certificate = Removal().unlearn(replace(PLAIN, noise_mode=mode)).certificate
     method = "rdp" if mode == "secure" else "analytic"
     unit_std = gaussian_noise_std(**PRIVACY, sensitivity=MARGIN, method=method)
-    shifts = []
-    for release, shift, share in (
-        (claim.start, 2 * BALL * MARGIN, start_share),
-        (claim.visit, visit_sensitivity(removal), (1 - start_share) / max(visits, 1)),
-    ):
-        if not share:
-            assert release.noise_std == 0
-            continue
-        multiplier = unit_std / np.sqrt(share)
-        grid = 2 ** np.floor(np.log2(shift * multiplier / 1024)) * (mode == "secure")
-        shifts.append(shift + grid * np.sqrt(P))
-        assert_close(release.noise_std, shifts[-1] * multiplier, 1e-10)
-    certificate = claim.certificate(removal.run, removal.request)
-    assert certificate.status == ("certified" if start_share else "heuristic")
-    assert certificate.noise_mode == mode
-    assert (certificate.epsilon or certificate.nominal_epsilon) == PRIVACY["epsilon"]
-    assert_close(certificate.sensitivity, shifts[0])
-    assert_close(certificate.noise_std, shifts[0] * unit_std)
-    assert_curves(claim, certificate, np.array(DEFAULT_ORDERS) / (2 * unit_std**2))
-
-
-@pytest.mark.parametrize("factor", [0.9, 1.1])
-def test_given_noise_gets_its_own_epsilon(factor):
-    walk = replace(PLAIN, release_noise_std=factor * 2 * BALL * UNIT_STD)
-    epsilon = Removal().unlearn(walk).certificate.epsilon
-    noise = gaussian_noise_std(epsilon, PRIVACY["delta"], MARGIN)
-    assert_close(noise, factor * UNIT_STD)
-
-
-@pytest.mark.parametrize("certify", ["retrain", "transcript"])
-def test_subsampled_visits_get_the_least_noise_within_the_budget(certify, few_orders):
-    removal = Removal()
-    walk = replace(LIGHT, segment_subsampling=0.4, certify=certify, max_visits=4)
-    claim = plan_guarantee(walk, removal.run, removal.request)
-    orders = few_orders
-    multiplier = claim.visit.noise_std / visit_sensitivity(removal)
-    cost = 3 * rdp_sampled_gaussian(orders, 0.4, multiplier)
-    if certify == "retrain":
-        cost += orders / (4 * (UNIT_STD * MARGIN) ** 2)
-    epsilon = rdp_to_epsilon(orders, cost, PRIVACY["delta"]).epsilon
-    assert 1 - 2e-7 < epsilon / PRIVACY["epsilon"] < 1 + 1e-10
-    certificate = claim.certificate(removal.run, removal.request)
-    assert certificate.noise_std == claim.start.noise_std
-    assert_curves(claim, certificate, cost)
-    tiny = replace(walk, clip_norm=CLIP / 2**20)
-    tiny_std = plan_guarantee(tiny, removal.run, removal.request).visit.noise_std
-    assert_close(tiny_std * 2**20, claim.visit.noise_std)
-
-
-def test_the_published_noise_follows_its_formula():
-    walk = replace(
-        LIGHT, calibration="lamri_view", noise_constant=1.5, restart_probability=None
-    )
-    expected = 1.5 * CLIP / 0.7 * np.sqrt(HOPS * np.log(1e4) * np.log(N)) / N
-    assert_close(Removal().unlearn(walk).info["visit_noise_std"], expected)
-
-
-@every_removal
-def test_the_owners_bound_the_start_by_d5(kind, weighting):
-    removal = Removal(kind, weighting)
-    owners = removal.request.peers
-    outcome = removal.unlearn(replace(PLAIN, public_radius=None, hops=2))
-    if len(owners) == 1:
-        removed = norm(removal.part(REQUESTER) + removal.decay)
-    else:
-        largest = max(norm(removal.part(o)) / removal.share(o) for o in owners)
-        removed = largest * sum(map(removal.share, owners)) + norm(removal.decay)
-    distance = (removal.kappa * removal.tau + removed) / L2
-    assert_close(measured(outcome, "distance of the start"), distance)
-    assert norm(removal.theta - removal.minimizer()) <= distance
-    cap = removal.worst_case(SAMPLES.radius(removal.keep)) / L2
-    assert_close(outcome.certificate.noise_std, cap * UNIT_STD * MARGIN)
+    diameter = 2 * BALL * MARGIN
+    grid = 2 ** np.floor(np.log2(diameter * unit_std / 1024)) * (mode == "secure")
+    assert (certificate.status, certificate.noise_mode) == ("certified", mode)
+    assert_close(certificate.sensitivity, diameter + grid * np.sqrt(P))
+    assert_close(certificate.noise_std, certificate.sensitivity * unit_std)
+    if mode == "secure":
+        orders = np.array(certificate.rdp_orders)
+        np.testing.assert_allclose(certificate.rdp, orders / (2 * unit_std**2), 1e-7)
 
 
 @cache
@@ -400,28 +258,3 @@ def test_few_laps_are_split_into_twenty_circuits_in_all():
     assert route.holders.tolist() == [1, *np.concatenate(laps)]
     assert np.flatnonzero(route.restarted).tolist() == list(range(0, 211, 30))
     assert_close(route.law, 1 / 30)
-
-
-def test_the_bound_on_the_start_covers_rounding_and_may_reach_the_cap():
-    removal = Removal()
-
-    def distance(cap):
-        claim = plan_guarantee(
-            replace(PLAIN, residual_cap=cap), removal.run, removal.request
-        )
-        return next(a.value for a in claim.assumptions if a.source == "measured")
-
-    fine = distance(50.0)
-    assert distance(fine) == fine
-    with mock.patch.object(torch, "finfo", return_value=torch.finfo(torch.float16)):
-        assert_close(distance(50.0) - fine, 4 * 2.0**-10 * norm(removal.theta))
-
-
-def test_limits_that_are_just_met_change_no_bit_of_the_walk():
-    removal = Removal(batch_size=2)
-    unlimited = replace(
-        PLAIN, release_noise_std=0.0, residual_cap=50.0, local_batches=7
-    )
-    outcome = removal.unlearn(unlimited)
-    limited = replace(unlimited, local_batches=6, max_visits=outcome.info["visits"])
-    assert removal.unlearn(limited).state.params.equal(outcome.state.params)

@@ -1,0 +1,109 @@
+"""Variant in which every peer adds one noised correction to its local model.
+
+The noise cancels between two models, so only an observer of one is covered
+(``docs/derivations.md`` D8).
+"""
+
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.forget import ResolvedRequest
+from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
+    GRADIENT_BOUND,
+    MeanModelVariant,
+)
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
+    FLOAT_BYTES,
+    Correction,
+    Release,
+    largest_norm,
+)
+
+
+class NoisedCorrectionVariant(MeanModelVariant):
+    """``noise_placement="broadcast_correction"``: the peers keep their local models."""
+
+    cap_share = 0.1  # the rest covers the peers' distance from their mean
+    sent = "noised correction"
+    number_bytes = FLOAT_BYTES
+    also_exposed = (
+        "; the difference between two peers' final models is not noised, so an "
+        "observer of both is not covered"
+    )
+    distance_includes = "; this includes the disagreement between the peers' models"
+
+    def measures(self, run: TrainedRun) -> bool:
+        """With ``assume_stationary``, measure only if a certificate is possible."""
+        wanted = (
+            not self.protocol.assume_stationary or not self.protocol.recovery_rounds
+        )
+        return super().measures(run) and wanted
+
+    def aligned_models(self, peers: ProtocolContext) -> Tensor:
+        """Return the models after the gossip rounds that ``align_to`` requires."""
+        protocol, run, transport = self.protocol, peers.run, peers.transport
+        models = self.starting_models(run).double()
+        if protocol.align_to is None:
+            return models
+        apart = float((models - models.mean(0)).norm())
+        transport.all_reduce("disagreement", FLOAT_BYTES, 0)
+        if apart <= protocol.align_to:
+            return models
+        for _ in range(run.topology.mixing_rounds(protocol.align_to / apart)):
+            models = torch.from_numpy(run.topology.weights @ models.numpy())
+            transport.exchange(
+                "align", run.model.size * run.state.params.element_size()
+            )
+        return models
+
+    def distribute_correction(
+        self, mean: Correction, peers: ProtocolContext
+    ) -> Correction:
+        """Add it to every model; the bound grows by the largest peer distance."""
+        assert mean.move is not None
+        run, request, transport = peers.run, peers.request, peers.transport
+        rows = mean.models + mean.move
+        distance = mean.distance
+        if self.measures(run):
+            distance += largest_norm(rows - mean.rows)
+            transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
+        return replace(mean, rows=rows, distance=distance)
+
+    def add_noise(self, correction: Correction, release: Release) -> Tensor:
+        """Release the correction of the mean model."""
+        assert correction.move is not None
+        return release(correction.move)
+
+    def send(
+        self, peers: ProtocolContext, correction: Correction, noised: Tensor
+    ) -> Tensor:
+        """Add the noised correction to the peers' models."""
+        super().send(peers, correction, noised)
+        return correction.models + noised
+
+    def distance_note(self, request: ResolvedRequest) -> str:
+        """Describe how the bound on the distance was measured."""
+        return (
+            f"{GRADIENT_BOUND}, plus the largest distance of a peer's corrected model "
+            "from it; at most the cap"
+        )
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add a violated assumption if recovery rounds void the guarantee."""
+        if not self.protocol.recovery_rounds:
+            return []
+        return [
+            Assumption(
+                name="recovery rounds",
+                value=self.protocol.recovery_rounds,
+                source="proven",
+                state="violated",
+                note="these rounds mix several peers' models, which are not covered "
+                "jointly; set recovery_rounds=0",
+            )
+        ]
