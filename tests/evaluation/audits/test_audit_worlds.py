@@ -31,7 +31,9 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 RESIDUAL = RecordPlan(parts=frozenset({"training_residual"}))
-REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
+REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0").resolve(
+    l6_data()
+)
 
 PROTOCOLS = {
     "model": NewtonFisher(recovery_rounds=3),
