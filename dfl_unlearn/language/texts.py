@@ -102,8 +102,6 @@ class Encoder:
         """Check the arguments."""
         if self.system is not None:
             validate.of_type(str, system=self.system)
-        if self._rule:
-            return
         if not callable(self.tokenizer) or not hasattr(self.tokenizer, "eos_token_id"):
             raise InvalidTypeError(
                 "tokenizer: must be a tokenizer of transformers, got "

@@ -27,9 +27,8 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
 )
 from dfl_unlearn.models.loss_constants import (
-    check_bounds,
     constants_over_labels,
-    loss_constants,
+    constants_without_convexity,
 )
 from dfl_unlearn.models.losses import (
     CustomLoss,
@@ -104,6 +103,7 @@ from dfl_unlearn.models.modules.validation import (
 )
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
 from dfl_unlearn.models.sequential.batched_prediction import peer_outputs_on_same_inputs
+from dfl_unlearn.models.sequential.convex_loss_constants import convex_constants
 from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearLayer,
@@ -1112,22 +1112,21 @@ class FlatModel:
             (``models/sequential/convex_loss_constants.py`` has the formulas); for a
             model that is not convex at most ``gradient_bound``, by clipping.
         """
-        check_bounds(
-            radius, clip_norm=clip_norm, param_norm=param_norm, label_bound=label_bound
-        )
-        if self.convex and self.label_loss is not None:
+        bounds: dict[str, Any] = {
+            "clip_norm": clip_norm,
+            "param_norm": param_norm,
+            "label_bound": label_bound,
+        }
+        given = {name: bound for name, bound in bounds.items() if bound is not None}
+        validate.number(above=0, radius=radius, **given)
+        if not self.convex:
+            return constants_without_convexity(clip_norm)
+        if self.label_loss is not None:
             columns, is_mean = self.label_columns, self._averages_labels
             return constants_over_labels(
                 self.label_loss, self.l2, radius, clip_norm, columns, is_mean=is_mean
             )
-        return loss_constants(
-            self.loss_name if self.convex else None,
-            self.l2,
-            radius,
-            clip_norm,
-            param_norm=param_norm,
-            label_bound=label_bound,
-        )
+        return convex_constants(self.loss_name, self.l2, radius, **bounds)
 
     def weakly_convex_constants(self, radius: float) -> Mapping[str, Assumption]:
         """Return the proven constants of a nonconvex loss; most models have none.

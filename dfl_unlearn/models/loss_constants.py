@@ -3,34 +3,17 @@
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.models.losses import KnownLoss
 from dfl_unlearn.models.sequential.convex_loss_constants import (
     clipped_gradient_bound,
     convex_constants,
 )
-from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 
-def check_bounds(radius: float, **optional: float | None) -> None:
-    """Check that the radius and each given bound are positive."""
-    given: dict[str, Any] = {k: x for k, x in optional.items() if x is not None}
-    validate.number(above=0, radius=radius, **given)
-
-
-def loss_constants(
-    convex_loss: LossName | None,
-    l2: float,
-    radius: float,
-    clip_norm: float | None,
-    **bounds: float | None,
-) -> Mapping[str, Assumption]:
-    """Return the constants of a linear model, or of any other if the loss is None."""
-    if convex_loss is not None:
-        return convex_constants(convex_loss, l2, radius, clip_norm=clip_norm, **bounds)
+def constants_without_convexity(clip_norm: float | None) -> Mapping[str, Assumption]:
+    """Return the only constant that holds for any model: the bound of clipping."""
     if clip_norm is None:
         return {}
     return {"gradient_bound": clipped_gradient_bound(clip_norm)}
@@ -60,5 +43,5 @@ def constants_over_labels(
         note = f"{bound.note}; L times K^{power:g} for K = {columns}"
         found["gradient_bound"] = replace(bound, value=slope, note=note)
     if clip_norm is not None and clip_norm < slope:
-        return {"gradient_bound": clipped_gradient_bound(clip_norm)}
+        return constants_without_convexity(clip_norm)
     return found

@@ -115,9 +115,8 @@ class VisualEncoder(Encoder):
     def __post_init__(self) -> None:
         """Check the arguments."""
         super().__post_init__()
-        if not self._rule:
-            validate.integer(image_tokens=self.image_tokens, size=self.size, at_least=1)
-            validate.integer(image_token=self.image_token, at_least=0)
+        validate.integer(image_tokens=self.image_tokens, size=self.size, at_least=1)
+        validate.integer(image_token=self.image_token, at_least=0)
         if isinstance(self.processor, str | Path) and not self._rule:
             logging.getLogger(__name__).warning(
                 "processor: %s is ignored, since it is a name; load it with "
