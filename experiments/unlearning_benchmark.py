@@ -158,6 +158,7 @@ MNIST = Settings(
     protocols=(
         *("retrain", "fast-retrain", "short-retrain"),
         *("newton-fisher", "one-shot-newton", "rr-du", "noisy-fine-tune"),
+        *("wu2026", "lamri2026"),
         *("dual-optim", "manif-smc", "r2d", "fine-tune"),
         *("fed-osd", "fed-quit", "negated-update"),  # the best on Fashion-MNIST
     ),
