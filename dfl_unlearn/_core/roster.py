@@ -204,6 +204,12 @@ def as_integer(name: str) -> int | None:
     return None if match is None else int(match[1])
 
 
+def name_of(peer: int) -> str:
+    """Return the name that a position knows, as a message shows it; else the number."""
+    key = peer.key if isinstance(peer, Position) else peer
+    return validate.strip_control_chars(str(key))
+
+
 def as_position(index: int) -> Position:
     """Mark an index as a position; one that knows its names keeps them."""
     return index if isinstance(index, Position) else Position(index)

@@ -14,7 +14,7 @@ import html
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
@@ -22,6 +22,7 @@ from dfl_unlearn._core.assumption import SPLIT_BY_ID, Assumption, Source, State
 from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn._core.roster import Roster
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._core.terminal_text import terminal_width, wrap_indented
 from dfl_unlearn.accounting.certificate_evidence import without_measured_value
@@ -32,6 +33,7 @@ from dfl_unlearn.accounting.guarantee_statement import (
     VACUOUS_ABOVE,
     GuaranteeStatement,
 )
+from dfl_unlearn.accounting.ledger.account_names import by_name
 from dfl_unlearn.accounting.ledger.entries import (
     SCOPES,
     NoiseMode,
@@ -228,6 +230,8 @@ class Certificate:
             the first ";" or ", not". Without such a note, the certificate claims a run
             that never had the forget set.
         adaptive: Whether the request was chosen after seeing released models.
+        peer_names: The name at each position that ``observers`` and ``pending_peers``
+            count; empty if the peers have no names.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig
@@ -313,6 +317,7 @@ class Certificate:
     notes: tuple[str, ...] = ()
     reference: str = ""
     adaptive: bool = False
+    peer_names: tuple[str, ...] = field(default=(), compare=False)
 
     def __post_init__(self) -> None:
         """Reject a certificate that states more than its assumptions support."""
@@ -328,7 +333,13 @@ class Certificate:
         for observer in self.observers:
             validate.of_type(str, observers=observer)
             observer_peers(observer)
-        for text in (*self.reasons, *self.exposure, *self.covers, *self.notes):
+        for text in (
+            *self.reasons,
+            *self.exposure,
+            *self.covers,
+            *self.notes,
+            *self.peer_names,
+        ):
             validate.of_type(str, text=text)
         if not self.reference or isinstance(self.reference, UnstatedReference):
             unstated = UnstatedReference(reference_in_notes(self.notes))
@@ -462,6 +473,26 @@ class Certificate:
         )
 
     @property
+    def observer_names(self) -> tuple[str, ...]:
+        """The ``observers`` as they are shown, by the peers' names."""
+        return self._shown(self.observers)
+
+    @property
+    def pending_names(self) -> tuple[str, ...]:
+        """Likewise the ``pending_peers``."""
+        return self._shown([f"peer:{peer}" for peer in self.pending_peers])
+
+    def among(self, roster: Roster) -> "Certificate":
+        """Return the certificate with the names of its run's peers."""
+        if self.peer_names or not roster.has_names:
+            return self
+        return replace(self, peer_names=roster.names)
+
+    def _shown(self, accounts: Sequence[str]) -> tuple[str, ...]:
+        roster = Roster(self.peer_names) if self.peer_names else None
+        return tuple(by_name(account, roster) for account in accounts)
+
+    @property
     def is_vacuous(self) -> bool:
         """Whether it states an epsilon that is too large to bound anything."""
         return self.statement.is_vacuous
@@ -508,6 +539,8 @@ class Certificate:
         """Return the fields and ``format`` as one JSON object."""
         of_folder = [line for line in self.exposure if Note.of(line).kind == _FOLDER]
         record = {"format": _FORMAT, **asdict(self), _FOLDER: of_folder}
+        if not self.peer_names:
+            del record["peer_names"]
         return json.dumps(record, indent=2, allow_nan=False)
 
     @classmethod
@@ -567,7 +600,7 @@ class Certificate:
             f"  method: {self.method}   request: {self.request_id}   scope: "
             f"{self.scope}   adjacency: {self.adjacency}",
             f"  forget set size: {size}   observers: "
-            f"{_abbreviate_names(self.observers)}",
+            f"{_abbreviate_names(self.observer_names)}",
             f"  L2 sensitivity: Δ = {round_up(self.sensitivity):g} (bound: "
             f"{self.bound})   noise std: {-round_up(-self.noise_std):g}   accountant: "
             f"{self.accountant}",
@@ -576,7 +609,7 @@ class Certificate:
         if self.covers != ("all",):
             lines.append(f"  covers parameters: {', '.join(self.covers)}")
         if self.pending_peers:
-            waiting = _abbreviate_names([f"peer:{peer}" for peer in self.pending_peers])
+            waiting = _abbreviate_names(self.pending_names)
             lines.append(f"  not corrected yet: {waiting}")
         assumptions = [_format_assumption(a) for a in self.assumptions]
         lines += _format_section("assumptions (value, source, state)", assumptions)
@@ -822,8 +855,9 @@ def _reason(assumption: Assumption) -> str:
 def _read_fields(text: str) -> dict[str, Any]:
     record = upgraded_certificate(from_json(text))
     version = record.pop("format")
-    names = {field.name for field in fields(Certificate)}
+    names = {each.name for each in fields(Certificate)}
     of_folder = record.pop(_FOLDER)
+    record.setdefault("peer_names", [])
     if version != _FORMAT or set(record) != names:
         raise InvalidArgumentError(
             f"format must be 1 to 3 with exactly its fields, got format {version!r} "

@@ -166,10 +166,10 @@ def _run_argument(run: "TrainedRun") -> str:
     return quote(display_path(run.folder) if common.runs else run.folder.name)
 
 
-def _unlearn_command(run: "TrainedRun") -> tuple[str, int]:
+def _unlearn_command(run: "TrainedRun") -> tuple[str, str]:
     """Return a command that unlearns a peer of a stored run, and that peer."""
-    peer = int(run.data.retained.nonzero()[0][:6][-1])
-    return f"dfl-unlearn unlearn {_run_argument(run)} --peer {peer} --all", peer
+    peer = run.topology.roster.label(run.data.retained.nonzero()[0][:6][-1])
+    return f"dfl-unlearn unlearn {_run_argument(run)} --peer {quote(peer)} --all", peer
 
 
 def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:

@@ -113,7 +113,8 @@ def assemble_peer_data(
             "test=(inputs, labels), or one test set per peer as tests=[...]"
         )
     common = [] if test is None else [test]
-    places = [f"peer {i}" for i in range(len(given))]
+    called = names or range(len(given))
+    places = [validate.strip_control_chars(f"peer {name}") for name in called]
     places += ["test"] * len(common) + [f"tests[{i}]" for i in range(len(own))]
     count = len(given)
     parts = _read_parts(places, [*given, *common, *own], dtype)

@@ -49,7 +49,11 @@ def check_data(data: "PeerData") -> None:
 
     def record(row: int) -> str:
         peer = int(np.searchsorted(data.offsets, row, side="right")) - 1
-        return f"peer {peer}, sample {row - int(data.offsets[peer])}"
+        names = data.peer_names or ()
+        name = validate.strip_control_chars(
+            str(names[peer] if peer < len(names) else peer)
+        )
+        return f"peer {name}, sample {row - int(data.offsets[peer])}"
 
     check_values(data.store, data.num_classes, "peers", record)
     _check_test_set(data, "test", data.test)

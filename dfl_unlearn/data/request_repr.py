@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.roster import Position
 from dfl_unlearn.data.graph_requests import stated_items
 
 if TYPE_CHECKING:
@@ -23,12 +22,6 @@ _OPTIONS = {
     "reason": "",
     "request_id": "",
 }
-
-
-def owner_name(peer: int) -> str:
-    """Return the name of a resolved request's owner, as a message shows it."""
-    key = peer.key if isinstance(peer, Position) else peer
-    return validate.strip_control_chars(str(key))
 
 
 def format_request_call(request: "ForgetRequest") -> str:

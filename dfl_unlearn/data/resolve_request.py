@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.roster import Peer, Position, Roster
+from dfl_unlearn._core.roster import Peer, Position, Roster, name_of
 from dfl_unlearn.data.forget import RECORDS, ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.graph_requests import node_owners, with_node_indices, with_owners
 from dfl_unlearn.data.peer_data import REMOVED, PeerData, TensorBatch
@@ -20,7 +20,6 @@ from dfl_unlearn.data.record_lookup import (
     describe_held_out,
     locate_records,
 )
-from dfl_unlearn.data.request_repr import owner_name
 from dfl_unlearn.errors import InvalidForgetSetError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
@@ -83,7 +82,7 @@ def numbered(request: ForgetRequest, names: Topology | Roster) -> ForgetRequest:
             raise InvalidForgetSetError(
                 f"peers: must be different, got {validate.safe_repr(owners[position])} "
                 f"and {validate.safe_repr(peer)}, which are both peer "
-                f"{owner_name(position)}; leave one out"
+                f"{name_of(position)}; leave one out"
             )
         owners[position] = peer
     return request.with_owners(list(owners))
@@ -256,7 +255,7 @@ def _select_class(
         if peer not in holders:
             raise InvalidForgetSetError(
                 f"peers: must hold samples of class {label}, got peer "
-                f"{owner_name(peer)}, which has none; leave it out"
+                f"{name_of(peer)}, which has none; leave it out"
             )
     owners = owners or tuple(holders.tolist())
     if not owners:
@@ -291,7 +290,7 @@ def _check_forget_set(request: ResolvedRequest, data: PeerData) -> None:
     takes_all = is_of_one_peer and size == data.retained[request.requester]
     if takes_all and request.normalization == "local_mean":  # a mean over no samples
         raise InvalidForgetSetError(
-            f"items: must leave peer {owner_name(request.requester)} at least one "
+            f"items: must leave peer {name_of(request.requester)} at least one "
             f"sample under normalization 'local_mean', got all {size}; use kind 'peer' "
             "(ForgetRequest.whole_peer)"
         )
@@ -299,7 +298,7 @@ def _check_forget_set(request: ResolvedRequest, data: PeerData) -> None:
 
 def _holds_nothing(peer: int) -> str:
     return (
-        f"peers: must still hold something to forget, got peer {owner_name(peer)} with "
+        f"peers: must still hold something to forget, got peer {name_of(peer)} with "
         "no samples left; its data are forgotten already, or it never had any"
     )
 
@@ -311,7 +310,7 @@ def _check_index_range(data: PeerData, peer: int, rows: tuple[int, ...]) -> None
     for row in (rows[0], rows[-1]):
         if not 0 <= row < size:
             raise InvalidForgetSetError(
-                f"index {row} out of range for peer {owner_name(peer)} (has {size} "
+                f"index {row} out of range for peer {name_of(peer)} (has {size} "
                 f"samples); use 0..{size - 1}"
             )
 
@@ -323,6 +322,6 @@ def _check_still_retained(data: PeerData, peer: int, rows: tuple[int, ...]) -> N
     if not kept.all():
         raise InvalidForgetSetError(
             f"indices: must be samples that are still there, got "
-            f"{rows[int(np.argmin(kept))]} of peer {owner_name(peer)}, which is "
+            f"{rows[int(np.argmin(kept))]} of peer {name_of(peer)}, which is "
             "forgotten already; leave it out"
         )

@@ -5,13 +5,14 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.trainers.interface import round_participants
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,3 +35,8 @@ class EngineSetup:
     def participants(self, t: int) -> NDArray[np.bool_]:
         """Return the mask of the peers that train in round t, unless they are down."""
         return round_participants(self.config.trainer, self.rng, self.data.n, t)
+
+    def called(self, peer: int) -> str:
+        """Name a peer in a message."""
+        fixed = self.schedule if isinstance(self.schedule, Topology) else self.data
+        return format_peer(fixed.roster.names, peer)

@@ -2,13 +2,16 @@
 
 import logging
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import as_label, visible_name
+from dfl_unlearn._core.peer_names import as_label, has_names, visible_name
+from dfl_unlearn._core.roster import Roster
+from dfl_unlearn.accounting.ledger.account_names import by_position
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.float_labels import (
     distinct_integer_targets,
@@ -72,17 +75,16 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
     for peer in topology.left if topology.n == data.n else ():
         if data.retained[peer]:
             raise DataError(
-                f"data: must hold no samples of peer {peer}, which has left the "
-                f"network, got {data.retained[peer]}; use the data of outcome.as_run()"
+                f"data: must hold no samples of peer {topology.roster.label(peer)}, "
+                f"which has left the network, got {data.retained[peer]}; use the data "
+                "of outcome.as_run()"
             )
     names, labels = data.peer_names, topology.labels
     if names is None or topology.n != data.n:
         return topology, data
     shared = count_matching_peer_names(data, labels)
     if shared == data.n:
-        arranged = data.arranged(labels)
-        _warn_of_moved_planters(data, arranged)
-        return topology, arranged
+        return topology, data.arranged(labels)
     numbers = tuple(map(str, range(data.n)))
     if labels == numbers:
         return replace(topology, labels=tuple(map(as_label, names))), data
@@ -104,34 +106,6 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         validate.safe_repr(labels[0]),
     )
     return topology, data
-
-
-def _warn_of_moved_planters(given: PeerData, arranged: PeerData) -> None:
-    """Warn if the index that ``backdoored`` took for a peer now means another one."""
-    if given.backdoor is None or arranged is given:
-        return
-    before, after = given.peer_names or (), arranged.peer_names or ()
-    planted = np.isin(given.origin, given.backdoor.poisoned)
-    for peer in np.unique(given.owner[planted]).tolist():
-        if before[peer] != after[peer]:
-            _log.warning(
-                "data: the backdoor's peer %d, %s, is peer %d in the order of the "
-                "graph; in a request, give its name",
-                peer,
-                validate.safe_repr(before[peer]),
-                after.index(before[peer]),
-            )
-
-
-def warn_of_state_order(names: tuple[str, ...] | None, arranged: PeerData) -> None:
-    """Warn that imported models follow the graph, if the data had other ``names``."""
-    if names != arranged.peer_names:
-        _log.warning(
-            "states: are taken in the order of the graph, %s, and not in that of the "
-            "data, %s; list them in the first order",
-            validate.safe_repr(arranged.peer_names),
-            validate.safe_repr(names),
-        )
 
 
 def owner_refusal(data: PeerData, model: object) -> UnsupportedModelError | None:
@@ -270,15 +244,25 @@ def check_batches(data: PeerData, model: FlatModel, config: SimulationConfig) ->
         )
 
 
-def bind_topology_schedule(
-    config: SimulationConfig, topology: Topology
-) -> SimulationConfig:
-    """Return the configuration with its schedule bound to the topology and seed."""
+def bind_to_topology(config: SimulationConfig, topology: Topology) -> SimulationConfig:
+    """Return the configuration with its peers looked up and its schedule fitted."""
+    config = with_positions(config, topology.roster)
     if config.schedule is None:
         return config
     return replace(
         config, schedule=resolve_schedule(config.schedule, topology, config.seed)
     )
+
+
+def with_positions(config: SimulationConfig, roster: Roster) -> SimulationConfig:
+    """Return the configuration with positions for the peers of faults and limits."""
+    budget = config.privacy_budget
+    if budget.per_owner or budget.per_observer:
+        limits = budget.with_accounts(partial(by_position, roster=roster))
+        config = replace(config, privacy_budget=limits)
+    if any(model.peers_named() for model in config.faults.models):
+        config = replace(config, faults=config.faults.with_peers(roster.index))
+    return config
 
 
 def check_topology_schedule(config: SimulationConfig, topology: Topology) -> None:
@@ -295,7 +279,13 @@ def check_topology_schedule(config: SimulationConfig, topology: Topology) -> Non
     )
     if isinstance(schedule, ListedNetworks):
         schedule.check_training(config.rounds)
-    schedule.at(0)
+    names = schedule.at(0).labels
+    if has_names(names) and topology.roster.has_names and names != topology.labels:
+        raise InvalidArgumentError(
+            "config.schedule: must list the peers in the order of the topology, got "
+            f"{validate.safe_repr(names)}; to match them by name, give a function of "
+            "the round, e.g. schedule=own.at"
+        )
     fixed = config.schedule is None
     if fixed and isinstance(trainer, PushSum) and topology.stochastic == "row":
         raise InvalidArgumentError(

@@ -33,6 +33,7 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats, Mask
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch, concat_batches
 from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
@@ -393,8 +394,8 @@ def _shadow_data_and_request(
             batch = concat_batches(batch, gone)
         if not len(batch):
             raise UnsupportedRequestError(
-                f"peer {peer}: must hold samples for likelihood-ratio attacks, got "
-                "none left; attack an earlier request"
+                f"{format_peer(view.topology.labels, peer)}: must hold samples for "
+                "likelihood-ratio attacks, got none left; attack an earlier request"
             )
         peers.append((batch.inputs, batch.labels))
     shadow = PeerData.from_tensors(

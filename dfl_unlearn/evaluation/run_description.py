@@ -44,7 +44,9 @@ def describe_replicate_settings(run: TrainedRun, request: ResolvedRequest) -> st
         **{k: v for k, v in config.items() if k.partition(".")[0] not in _NO_RESULT},
         "forgot-before": run.data.dropped is not None or None,
         "forget": request.kind,
-        "owner": request.peers[0] if len(request.peers) == 1 else None,
+        "owner": run.topology.roster.key(request.requester)
+        if len(request.peers) == 1
+        else None,
         "class": request.class_id,
         "fraction": request.fraction,
         "rows": request.group_size if chosen else None,

@@ -15,7 +15,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.input_reconciliation import (
-    bind_topology_schedule,
+    bind_to_topology,
     float_labels_to_classes,
     topology_after_request,
 )
@@ -56,7 +56,7 @@ def check_events(
     Raises:
         DflUnlearnError: The error of the first such event, with its position.
     """
-    config = bind_topology_schedule(experiment.training, topology)
+    config = bind_to_topology(experiment.training, topology)
     is_private = config.private is not None
     for k, event in enumerate(experiment.events):
         try:
@@ -120,7 +120,6 @@ def apply_events(
             run = run.train(event.train, execution=execution, callbacks=callbacks)
         elif event.join is not None:
             peer, data = run.data.n, float_labels_to_classes(run.model, everyone())
-            tell(f"peer {peer} joins after round {run.state.round}")
             run = join_peer(
                 run,
                 scaled_like(data, run.data).local(Position(peer)),
@@ -128,6 +127,8 @@ def apply_events(
                 name=_name(data, peer),
                 **vars(Identities.of(data, peer)),
             )
+            name = run.topology.roster.label(peer)
+            tell(f"peer {name} joins after round {run.state.round}")
         else:
             assert event.forget is not None
             assert event.unlearning is not None

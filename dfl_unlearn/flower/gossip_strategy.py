@@ -11,6 +11,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.roster import Roster
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.errors import AppError, InvalidArgumentError, MissingInputError
 from dfl_unlearn.flower.client_calls import (
@@ -26,6 +27,7 @@ from dfl_unlearn.flower.gossip_averaging import (
     read_update_weights,
     resolve_schedule,
 )
+from dfl_unlearn.topology.graph import Topology
 
 _LOG = logging.getLogger(__name__)
 _PARTITION = "partition-id"
@@ -112,10 +114,13 @@ class Gossip(Strategy):
         """Each peer's floating-point arrays, flattened; shape ``(N, P)``."""
         return self._require_models().rows
 
-    def arrays(self, peer: int) -> ArrayRecord:
+    def arrays(self, peer: int | str) -> ArrayRecord:
         """Return a peer's model as a Flower ``ArrayRecord``."""
-        validate.integer(peer=peer, at_least=0, at_most=len(self.rows) - 1)
-        return self._require_models().arrays(peer)
+        graph = self._topology
+        roster = Roster.anonymous(len(self.rows))
+        if isinstance(graph, Topology):
+            roster = graph.roster
+        return self._require_models().arrays(roster.index(peer))
 
     def summary(self) -> None:
         """Write the settings into Flower's log."""

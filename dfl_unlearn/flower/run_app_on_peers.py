@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
+from dfl_unlearn._core.roster import name_of
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import describe_loss
@@ -238,7 +239,7 @@ class AppNetwork:
         self,
         *,
         absent: Iterable[int | str] = (),
-        forget: Mapping[int, Iterable[int]] | None = None,
+        forget: Mapping[Any, Iterable[int]] | None = None,
         topology: Any = None,
     ) -> "AppNetwork":
         """Retrain from scratch with the same instructions and random streams.
@@ -285,7 +286,7 @@ class AppNetwork:
         other = peers.untrained_copy(self.setup.without([source]))
         twin = None if peers.past else peers.untrained_copy(self.setup)
         past = twin.replay_script(peers.script) if twin else peers.past or ()
-        label = f"training without peer {source}" if self._progress else ""
+        label = f"training without peer {name_of(source)}" if self._progress else ""
         with (
             _compat.silence_flower_log(),
             _compat.freeze_gc(),
@@ -365,7 +366,8 @@ class AppNetwork:
         number = self.topology.member(peer)
         if number in self.setup.absent:
             raise InvalidArgumentError(
-                f"peer: must hold data, got {number}, which is absent; name another"
+                f"peer: must hold data, got {name_of(number)}, which is absent; name "
+                "another"
             )
         return number
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.failures.plan import FaultPlan, ScheduledChurn
@@ -72,7 +73,9 @@ def absent_from_start(plan: FaultPlan, peers: tuple[int, ...]) -> FaultPlan:
         else model
         for model in plan.models
     ]
-    leaving = ScheduledChurn(events=tuple((0, peer, "leave") for peer in peers))
+    leaving = ScheduledChurn(
+        events=tuple((0, Position(peer), "leave") for peer in peers)
+    )
     return replace(plan, models=(*models, leaving))
 
 

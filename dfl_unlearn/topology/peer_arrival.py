@@ -8,6 +8,7 @@ import numpy as np
 from scipy.sparse import block_diag, csr_array
 
 from dfl_unlearn._core import peer_names, validate
+from dfl_unlearn._core.roster import Peer, as_integer, validated_peer
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -20,7 +21,7 @@ from dfl_unlearn.topology.spectrum import is_symmetric
 
 
 def with_peer(
-    topology: Topology, neighbors: Iterable[int | str] | None, name: str | None = None
+    topology: Topology, neighbors: Iterable[int | str] | None, name: Peer | None = None
 ) -> Topology:
     """Return an undirected topology with one more peer, linked to ``neighbors``.
 
@@ -78,18 +79,20 @@ def _resolve_neighbors(
     if not near or len(set(near)) < len(near):
         raise InvalidArgumentError(
             "neighbors: must list at least one peer, and none twice, got "
-            f"{validate.safe_repr(neighbors)}; give indices or names, e.g. "
-            f"neighbors=[{topology.members[0]}]"
+            f"{validate.safe_repr(neighbors)}; give them as in "
+            f"neighbors=[{topology.roster.key(topology.members[0])!r}]"
         )
     return sorted(near)
 
 
-def _new_label(topology: Topology, name: str | None) -> str:
+def _new_label(topology: Topology, name: Peer | None) -> str:
+    """Return the given name; else the next number among numbers, or the position."""
     if name is None:
-        name = str(topology.n)
-        while name in topology.labels:
-            name += "'"
-    validate.of_type(str, name=name)
+        numbers = [x for x in map(as_integer, topology.labels) if x is not None]
+        name = max(numbers) + 1 if numbers else 0
+        if len(numbers) < topology.n:
+            name = max(name, topology.n)
+    name = str(validated_peer(name, "name", "or a string"))
     if name in topology.labels or not name.strip():
         raise InvalidArgumentError(
             f"name: must be new in the network and not blank, got "

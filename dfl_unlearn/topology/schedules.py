@@ -1,25 +1,28 @@
 """Topology schedules: the edges and weights that each gossip round uses."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import ClassVar
 
 import networkx as nx
+import numpy as np
 from scipy.sparse import csr_array, eye_array
 from scipy.sparse.csgraph import connected_components
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import has_names
+from dfl_unlearn._core.roster import Roster
 from dfl_unlearn.errors import (
     DisconnectedGraphError,
     InvalidArgumentError,
     InvalidTypeError,
     TopologyError,
+    UnknownPeerError,
 )
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.mixing import Stochastic
-from dfl_unlearn.topology.readers.edge_arrays import warn_ambiguous_input
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 
 schedules: Registry[TopologySchedule] = Registry(
@@ -178,19 +181,32 @@ class OnePeerExponential(ChangingNetwork):
         )
 
 
-def _warn_of_other_order(rounds: Sequence[Topology], topology: Topology) -> None:
-    """Warn if a round's topology has the run's peers in another order."""
-    names = topology.labels
-    if any(each.labels != names and {*each.labels} == {*names} for each in rounds):
-        warn_of_ignored_names()
+def positions_of_nodes(names: tuple[str, ...], roster: Roster) -> Sequence[int]:
+    """Return the position of each node of a round; unnamed nodes keep their order."""
+    is_unnamed = not (has_names(names) and roster.has_names)
+    is_in_order = is_unnamed and {*names} != {*roster.names}
+    if len(names) == len(roster.names) and (is_in_order or names == roster.names):
+        return range(len(names))
+    try:
+        return [roster.index(name) for name in names]
+    except UnknownPeerError as error:
+        raise UnknownPeerError(f"config.schedule: {error}") from None
 
 
-def warn_of_ignored_names() -> None:
-    """Warn that a schedule pairs the nodes of its graphs with the peers by position."""
-    warn_ambiguous_input(
-        "schedule: the names of a round's nodes are ignored, and its i-th node is peer "
-        "i; number them as in the run's graph, e.g. with "
-        "networkx.relabel_nodes(graph, topology.peer_index)"
+def _arranged(graph: Topology, roster: Roster) -> Topology:
+    """Return a round's topology with its peers in the order of a run."""
+    positions = positions_of_nodes(graph.labels, roster)
+    if list(positions) == list(range(graph.n)):
+        return graph
+    arranged = nx.empty_graph(graph.n, nx.DiGraph if graph.directed else nx.Graph)
+    arranged.add_edges_from(np.asarray(positions)[graph.edges].tolist())
+    order = np.argsort(positions)
+    return replace(
+        graph,
+        graph=arranged,
+        weights=graph.weights[order][:, order],
+        labels=roster.names,
+        left=tuple(sorted(int(positions[peer]) for peer in graph.left)),
     )
 
 
@@ -199,8 +215,8 @@ def resolve_schedule(
 ) -> TopologySchedule:
     """Return a run's schedule, with unset peers, seed and edges filled in.
 
-    Without a schedule, ``topology`` is used in every round. A schedule with no unset
-    fields is returned as is.
+    Without a schedule, ``topology`` is used in every round. Named nodes are matched
+    with the peers by name. A schedule that needs no change is returned as is.
 
     Raises:
         InvalidTypeError: If ``schedule`` is not a schedule.
@@ -220,8 +236,15 @@ def resolve_schedule(
             f"config.schedule: must have {topology.n} peers, got {schedule.n}; make it "
             "for the peers of the topology"
         )
+    roster = topology.roster
     if isinstance(schedule, TopologySequence):
-        _warn_of_other_order(schedule.topologies, topology)
-    elif isinstance(schedule, Constant):
-        _warn_of_other_order([schedule.topology], topology)
+        first = schedule.topologies[0].roster
+        if not roster.has_names and {*first.names} != {*roster.names}:
+            roster = first  # the rounds must still agree with each other
+        rounds = tuple(_arranged(each, roster) for each in schedule.topologies)
+        is_same = rounds == schedule.topologies
+        return schedule if is_same else replace(schedule, topologies=rounds)
+    if isinstance(schedule, Constant):
+        graph = _arranged(schedule.topology, roster)
+        return schedule if graph is schedule.topology else Constant(topology=graph)
     return schedule

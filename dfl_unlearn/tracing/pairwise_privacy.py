@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn._core.roster import Position
+from dfl_unlearn._core.roster import Peer, Position, Roster
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import observable_dp_rounds
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
@@ -45,7 +45,6 @@ from dfl_unlearn.tracing.pairwise_privacy_conditions import (
 if TYPE_CHECKING:
     import pandas as pd
 
-Peer = int | str
 Observers = Peer | Iterable[Peer | Collection[Peer]] | None
 Group = tuple[int, ...]
 
@@ -67,6 +66,14 @@ class PairwiseRow(NamedTuple):
     mu: float
     epsilon: float
     bound: str
+
+    def named(self, roster: Roster) -> dict[str, Any]:
+        """Return the fields, with names in place of the observer's positions."""
+        who = self.observer
+        name = (
+            tuple(map(roster.key, who)) if isinstance(who, tuple) else roster.key(who)
+        )
+        return self._asdict() | {"observer": name}
 
 
 def pairwise_epsilon(
@@ -101,13 +108,13 @@ def pairwise_epsilon(
         request: Selects the samples; it is not applied. Mu grows in proportion to their
             number.
         delta: Failure probability, in (0, 1).
-        observers: A list of peers by index or name, with one row each. A set of peers,
-            alone or in the list, colludes. None lists all peers but a sole owner.
+        observers: A list of peers, with one row each. A set of peers, alone or in the
+            list, colludes. None lists all peers but a sole owner.
 
     Returns:
         One row per observer, with these columns:
 
-        * ``observer``: its index, or a tuple of the colluding peers.
+        * ``observer``: its name or number, or a tuple of the colluding peers.
         * ``hops``: its distance from the nearest owner. At 0 hops it owns some of the
           samples, and the bound covers the others.
         * ``mu``: a Gaussian-DP parameter of its view. The Rényi cost at order alpha is
@@ -142,7 +149,8 @@ def pairwise_epsilon(
     import pandas as pd
 
     loss = PairwiseLoss.of(run, request, delta)
-    return pd.DataFrame(loss.rows(observers), columns=list(PairwiseRow._fields))
+    rows = [row.named(run.topology.roster) for row in loss.rows(observers)]
+    return pd.DataFrame(rows, columns=list(PairwiseRow._fields))
 
 
 def worst_by_hops(rows: Iterable[PairwiseRow]) -> list[PairwiseRow]:
@@ -286,7 +294,7 @@ class PairwiseLoss:
             if not group or owners <= group:
                 raise InvalidArgumentError(
                     "observers: must be peers that do not own the entire forget set, "
-                    f"got {validate.safe_repr(sorted(group))}; name other peers"
+                    f"got {validate.safe_repr(entry)}; name other peers"
                 )
             groups.append(tuple(sorted(group)))
         return groups

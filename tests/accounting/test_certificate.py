@@ -268,6 +268,7 @@ def test_rdp_certificates_keep_their_curve():
 def test_json_gives_back_an_equal_certificate(given):
     record = json.loads(given.to_json())
     names = [field.name for field in dataclasses.fields(Certificate)]
+    names.remove("peer_names")  # these peers have none
     assert list(record) == ["format", *names, "folder_exposure"]
     assert record["format"] == 3
     assert Certificate.from_json(given.to_json()) == given

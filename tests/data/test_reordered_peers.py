@@ -8,7 +8,8 @@ import torch
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest
 from dfl_unlearn.data.merge_requests import coalesce
-from dfl_unlearn.topology.schedules import TopologySequence
+from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
+from dfl_unlearn.topology.schedules import Constant, TopologySequence
 
 SIZES = {"bern": 60, "kyiv": 45, "oslo": 30, "riga": 50}
 GRAPH = nx.path_graph(["riga", "oslo", "bern", "kyiv"])
@@ -90,42 +91,53 @@ def test_a_sweep_names_all_owners_of_a_resolved_class(planted):
     assert table["peers"] == [data.peer_names[peer] for peer in owners]
 
 
-def test_training_warns_if_the_index_of_a_planter_changes(planted, caplog):
-    dfl.simulate(nx.path_graph(list(SIZES)), planted[0], "logistic", rounds=1)
-    assert "order of the graph" not in caplog.text
-    dfl.simulate(GRAPH, planted[0], "logistic", rounds=1)
-    assert caplog.text.count("peer 2, 'oslo', is peer 1 in the order of the") == 1
+def test_imported_models_go_to_their_peers_by_name(clean):
+    rows = torch.arange(4.0)[:, None].expand(4, 650)
+    by_name = dict(zip(SIZES, rows, strict=True))
+    run = dfl.TrainedRun.from_states(GRAPH, clean, "logistic", by_name)
+    assert run.state.params[:, 0].tolist() == [3, 2, 0, 1]
+    in_order = dfl.TrainedRun.from_states("ring", clean, "logistic", rows)
+    assert in_order.state.params.equal(rows)
+    with pytest.raises(InvalidArgumentError, match="must be given by name"):
+        dfl.TrainedRun.from_states(GRAPH, clean, "logistic", rows)
+    del by_name["oslo"]
+    with pytest.raises(InvalidArgumentError, match="none for peer oslo"):
+        dfl.TrainedRun.from_states(GRAPH, clean, "logistic", by_name)
 
 
-def test_imported_models_warn_that_they_follow_the_graph(clean, caplog):
-    states = torch.zeros(4, 650)
-    dfl.TrainedRun.from_states("ring", clean, "logistic", states)
-    assert not caplog.text
-    dfl.TrainedRun.from_states(GRAPH, clean, "logistic", states)
-    assert "states: are taken in the order of the graph, ('riga'," in caplog.text
-
-
-def test_a_schedule_warns_that_it_ignores_the_names_of_nodes(clean):
-    other = nx.path_graph(list(SIZES))
-    named = dfl.Topology.from_graph(other)
-    for schedule in (lambda t: named), TopologySequence(topologies=(named,)):
-        with pytest.warns(UserWarning, match="relabel_nodes"):
-            dfl.simulate(GRAPH, clean, "logistic", rounds=1, schedule=schedule)
-    topology = dfl.Topology.from_graph(GRAPH)
-    numbered = dfl.Topology.from_graph(nx.relabel_nodes(other, topology.peer_index))
-    run = dfl.simulate(GRAPH, clean, "logistic", rounds=1, schedule=lambda t: numbered)
-    links = {frozenset(topology.labels[i] for i in e) for e in run.schedule.at(0).edges}
-    assert links == set(map(frozenset, other.edges))
+OTHER = nx.path_graph(list(SIZES))
+NAMED = dfl.Topology.from_graph(OTHER)
 
 
 @pytest.mark.parametrize(
-    "fault",
+    "schedule",
     [
-        lambda: dfl.SignFlip(peers=("oslo",)),
-        lambda: dfl.ScheduledChurn(events=((1, "oslo", "down"),)),
-        lambda: dfl.NetworkSplit(start=1, end=2, peers=("oslo",)),
+        lambda t: NAMED,
+        lambda t: OTHER,
+        lambda t: list(OTHER.edges),
+        Constant(topology=NAMED),
+        TopologySequence(topologies=(NAMED,)),
     ],
 )
-def test_a_name_in_a_fault_gets_a_remedy(fault):
-    with pytest.raises(TypeError, match="position among the graph's nodes"):
-        fault()
+def test_a_schedule_is_matched_by_name(clean, schedule, tmp_path):
+    dfl.simulate(GRAPH, clean, "logistic", rounds=1, schedule=schedule, folder=tmp_path)
+    run = dfl.load_run(tmp_path, data=clean)
+    today, names = run.schedule.at(0), run.topology.labels
+    links = {frozenset(names[i] for i in edge) for edge in today.edges}
+    assert links == set(map(frozenset, OTHER.edges))
+    order = [NAMED.peer_index(name) for name in names]
+    expected = NAMED.weights.toarray()[order][:, order]
+    np.testing.assert_allclose(today.weights.toarray(), expected)
+
+
+def test_a_schedule_that_cannot_be_matched_is_refused(clean):
+    class Own(dfl.ChangingNetwork):
+        def network(self, t):
+            return NAMED
+
+    with pytest.raises(InvalidArgumentError, match="in the order of the topology"):
+        dfl.simulate(GRAPH, clean, "logistic", rounds=1, schedule=Own())
+    with pytest.raises(UnknownPeerError, match=r"schedule: .* got 'rome'"):
+        dfl.simulate(
+            GRAPH, clean, "logistic", rounds=1, schedule=lambda t: [("oslo", "rome")]
+        )

@@ -5,6 +5,7 @@ import itertools
 import random
 import sys
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
@@ -13,7 +14,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
-from dfl_unlearn import PeerData, errors, load_topology
+from dfl_unlearn import AppView, PeerData, errors, load_topology
 from dfl_unlearn.flower import in_process_grid, kept, peer_clients, run_app
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
@@ -43,6 +44,16 @@ def test_a_path_of_four_has_the_numbers_found_by_hand(app, rounds, evaluated):
     assert [figures["x"] for figures in network.own().values()] == expected
     assert network.evaluated[-1] == (network.own() if evaluated else {})
     assert network.trained[0][3]["num-examples"] == 10
+
+
+def test_an_integer_is_a_name_if_the_nodes_are_integers():
+    plain = run_app(new_app(), "path", peers=4)
+    named = run_app(new_app(), nx.path_graph([1, 2, 3, 4]))
+    assert named.arrays(1).to_numpy_ndarrays() == plain.arrays(0).to_numpy_ndarrays()
+    assert (named.leave_out(4) == plain.leave_out(3)).all()
+    assert (named.again(absent=[2]).rows == plain.again(absent=[1]).rows).all()
+    assert AppView.of(named).source_peer == 0
+    assert AppView.of(named, forget_peer=2).focused(2, None).source_peer == 1
 
 
 def test_an_old_server_may_ask_a_client_for_the_first_model():

@@ -113,7 +113,7 @@ def test_on_a_directed_ring_the_peer_that_sends_to_the_owner_learns_least():
 def test_observers_are_named_or_numbered_and_sets_collude(run):
     named = replace(run, topology=replace(run.topology, labels=tuple("abcdefgh")))
     table = pairwise_epsilon(named, ONE, observers=["d", np.int64(5), ("f", 3)])
-    assert table.observer.tolist() == [3, 5, (3, 5)]
+    assert table.observer.tolist() == ["d", "f", ("d", "f")]
     assert table.mu[2] > 1.1 * max(table.mu[:2])
     assert pairwise_epsilon(run, ONE, observers={3, 5}).mu[0] == table.mu[2]
     assert pairwise_epsilon(run, ONE, observers=[]).empty

@@ -50,7 +50,7 @@ def test_values_and_distances_agree_with_plain_loops(given):
     frame, now = ranking.to_frame(), retrained_in_plain_loops(DATA.owner >= 0)
     assert list(frame.columns) == ["value", "distance"]
     assert frame["value"].is_monotonic_decreasing
-    assert [NAMES[peer] for peer in ranking.peers] == frame.index.tolist()
+    assert list(ranking.peers) == frame.index.tolist()
     for peer, name in enumerate(NAMES):
         without = retrained_in_plain_loops(DATA.owner != peer)
         expected = (
@@ -166,7 +166,7 @@ def test_the_figure_has_a_sorted_bar_for_each_named_peer():
     graph, bars = figure.axes
     assert [bar.get_width() for bar in bars.patches] == ranking.value.tolist()
     names = [text.get_text() for text in bars.get_yticklabels()]
-    assert names == [NAMES[peer] for peer in ranking.peers]
+    assert names == list(ranking.peers)
     assert set(NAMES) <= {text.get_text() for text in graph.texts}
     frame = figure.frame().set_index("name")[["value", "distance"]]
     assert frame.equals(ranking.to_frame())
@@ -181,7 +181,9 @@ def test_a_long_ranking_shows_both_ends():
         dfl.simulate(nx.path_graph(20), data, "logistic", rounds=1), peers=[0]
     )
     values = np.arange(20.0)[::-1]
-    ranking = replace(ranking, peers=tuple(range(20)), value=values, distance=values)
+    ranking = replace(
+        ranking, positions=tuple(range(20)), value=values, distance=values
+    )
     assert "peer 4 " in str(ranking)
     assert "... 10 more" in str(ranking)
     widths = [bar.get_width() for bar in dfl.plot(ranking).axes[1].patches]

@@ -1,10 +1,11 @@
 """The privacy budget: limits on the total privacy loss of all releases."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.ledger.account_names import peers_in
 from dfl_unlearn.accounting.ledger.entries import Observer, check_owner, observer_peers
 from dfl_unlearn.accounting.rdp_conversion import (
     DEFAULT_ORDERS,
@@ -21,7 +22,7 @@ class PrivacyBudget:
     Attributes:
         epsilon_max: Largest total epsilon, or None for no limit.
         delta_max: The total delta at which epsilon is computed.
-        per_owner: Epsilon limits by owner id (``"peer:<i>"``); they override
+        per_owner: Epsilon limits by owner id (``"peer:<name>"``); they override
             ``epsilon_max``.
         per_observer: Additional epsilon limits by observer id, which apply to every
             owner; the smaller limit holds.
@@ -47,13 +48,23 @@ class PrivacyBudget:
             Mapping, per_owner=self.per_owner, per_observer=self.per_observer
         )
         for owner, epsilon in self.per_owner.items():
-            check_owner(per_owner=owner)
+            if not _names_peers(owner) or owner.startswith("{"):
+                check_owner(per_owner=owner)
             validate.number(error=wrong, above=0, per_owner=epsilon)
         for observer, epsilon in self.per_observer.items():
-            observer_peers(observer)
+            if not _names_peers(observer):
+                observer_peers(observer)
             validate.number(error=wrong, above=0, per_observer=epsilon)
         object.__setattr__(self, "per_owner", dict(self.per_owner))
         object.__setattr__(self, "per_observer", dict(self.per_observer))
+
+    def with_accounts(self, rename: Callable[[str], str]) -> "PrivacyBudget":
+        """Return the same limits under other ids of their owners and observers."""
+        return replace(
+            self,
+            per_owner={rename(x): cap for x, cap in self.per_owner.items()},
+            per_observer={rename(x): cap for x, cap in self.per_observer.items()},
+        )
 
     def cap(self, owner: str, observer: Observer | None = None) -> float | None:
         """Return the smallest epsilon limit that applies to an account, or None.
@@ -65,6 +76,11 @@ class PrivacyBudget:
             None if observer is None else self.per_observer.get(observer),
         )
         return min((cap for cap in caps if cap is not None), default=None)
+
+
+def _names_peers(account: object) -> bool:
+    """Return whether an id has peers, which only a run can look up."""
+    return isinstance(account, str) and bool(peers_in(account))
 
 
 def filter_order_for(

@@ -227,7 +227,10 @@ def _parse_request(text: str) -> dict[str, Any]:
 
 def _parse_forget_set(text: str) -> dict[str, Any]:
     kind, _, value = text.partition("=")
-    words = [int(w) if re.fullmatch("[0-9]{1,9}", w) else w for w in value.split(",")]
+    words = [
+        int(w) if re.fullmatch("0|-?[1-9][0-9]{0,8}", w) else w
+        for w in value.split(",")
+    ]
     if text in ("each-peer", "poisoned"):
         return {"kind": text}
     if kind == "peer" and value:

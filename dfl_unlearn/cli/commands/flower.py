@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dfl_unlearn._core.peer_names import format_peers
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.commands.report import write_flower_app_report
 from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs
@@ -135,7 +136,7 @@ def _print_app_results(view: "AppView") -> None:
         most = max(hop.norm for hop in hops) or 1.0
         for hop in (hops[k] for k in evenly_spaced_indices(len(hops), _MOST_HOPS)):
             count = len(hop.peers)
-            named = f"peer{'s' * (count > 1)} {', '.join(map(str, hop.peers))}"
+            named = format_peers(view.topology.labels, hop.peers)
             who = named if count <= 4 else f"{count} peers"
             bar = "#" * round(_BAR * hop.norm / most)
             rows.append([format_hops(hop.hops), who, f"{hop.norm:.3g}", bar])

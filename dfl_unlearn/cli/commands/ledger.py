@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 def ledger(
     run_name: RunName,
     owner: Annotated[
-        str | None, typer.Option(help="Show only this data owner, e.g. peer:3.")
+        str | None,
+        typer.Option(help="Show only this data owner, e.g. peer:3 or peer:bob."),
     ] = None,
     observer: Annotated[
         str | None,
@@ -118,11 +119,13 @@ def ledger(
 
 def _print_by_peer(books: "RunLedgers", owner: str | None) -> None:
     """Print the privacy of every peer, or of one owner."""
+    from dfl_unlearn.accounting.ledger.account_names import by_position
     from dfl_unlearn.accounting.ledger.entries import EVERYONE
 
     table = books.by_peer()
-    if owner not in (None, EVERYONE):
-        own = [row for k, row in enumerate(table.rows) if owner == f"peer:{k}"]
+    if owner is not None and owner != EVERYONE:
+        account = by_position(owner, books.roster)
+        own = [row for k, row in enumerate(table.rows) if account == f"peer:{k}"]
         table = replace(table, rows=tuple(own))
     print_even_if_quiet("privacy by peer, for the run's present models:")
     for line in str(table).split("\n"):
@@ -138,7 +141,9 @@ def _print_pairwise(
     every_peer: bool,
 ) -> None:
     """Print one sample's epsilon towards each observer, or the largest by distance."""
+    from dfl_unlearn._core.roster import Position
     from dfl_unlearn._core.stats import round_up
+    from dfl_unlearn.accounting.ledger.account_names import by_name, by_position
     from dfl_unlearn.accounting.ledger.entries import (
         colluding_observer_id,
         observer_peers,
@@ -155,14 +160,19 @@ def _print_pairwise(
         spent = books.rows()[COMMITTED]
         delta = spent[0].delta if spent else DELTA
     loss = books.pairwise(owner=owner, delta=delta)
-    rows = loss.rows(None if observer is None else observer_peers(observer))
+    roster, colluding = loss.run.topology.roster, None
+    if observer is not None:
+        colluding = {
+            *map(Position, observer_peers(by_position(observer, books.roster)))
+        }
+    rows = loss.rows(colluding)
     if common.as_json:
-        about = {"owner": loss.request.requester, "delta": delta}
-        print_json([about | row._asdict() for row in rows])
+        about = {"owner": roster.key(loss.request.requester), "delta": delta}
+        print_json([about | row.named(roster) for row in rows])
         return
     print_even_if_quiet(
-        f"one sample of peer:{loss.request.requester}, against peers that kept all "
-        "training messages they received:"
+        f"one sample of peer:{roster.label(loss.request.requester)}, against peers "
+        "that kept all training messages they received:"
     )
     if loss.proven.name == "none":
         print_even_if_quiet(f"  {loss.summary()}")
@@ -171,7 +181,8 @@ def _print_pairwise(
     for row in rows if every_peer else worst_by_hops(rows):
         peers = row.observer if isinstance(row.observer, tuple) else [row.observer]
         epsilon = f"{round_up(row.epsilon, 4):g}"
-        cells.append((colluding_observer_id(peers), str(row.hops), epsilon, row.bound))
+        who = by_name(colluding_observer_id(peers), books.roster)
+        cells.append((who, str(row.hops), epsilon, row.bound))
     for line in aligned(cells):
         print_even_if_quiet(f"  {line}")
     if len(cells) <= len(rows):

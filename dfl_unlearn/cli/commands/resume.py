@@ -1,6 +1,7 @@
 """``dfl-unlearn resume``: resume a run or a sweep."""
 
 from dataclasses import replace
+from shlex import quote
 from typing import Annotated
 
 import typer
@@ -170,7 +171,7 @@ def resume(
         print_paragraph(training_result_lines(trained))
     print_info("")
     print_info(f"Result checksum (digest): {trained.digest}")
-    peer = trained.data.retained.nonzero()[0][0]
+    peer = quote(trained.topology.roster.label(trained.data.retained.nonzero()[0][0]))
     print_info(
         f"Next: dfl-unlearn unlearn {strip_control_chars(run_name)} --peer {peer} "
         "--fraction 0.1"

@@ -7,7 +7,7 @@ forgotten, so retraining without it is training in an honest network.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.failures.fault_models import BY_INDEX, fault_models
+from dfl_unlearn._core.roster import Peer
+from dfl_unlearn.engine.failures.fault_models import fault_models, faulty_peer
 from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
@@ -25,9 +26,9 @@ _LARGEST = 1e9  # bound on attack magnitudes; squared distances stay finite in f
 
 @dataclass(frozen=True, kw_only=True)
 class ByzantineAttack:
-    """Base class of Byzantine attacks; ``peers`` holds the attackers' indices."""
+    """Base class of Byzantine attacks; ``peers`` holds the attackers."""
 
-    peers: tuple[int, ...]
+    peers: tuple[Peer, ...]
 
     lies: ClassVar[bool] = True
 
@@ -41,10 +42,8 @@ class ByzantineAttack:
         if isinstance(given, list | range):
             object.__setattr__(self, "peers", tuple(given))
         validate.of_type(tuple, why="e.g. (0, 5)", peers=self.peers)
-        for k, peer in enumerate(self.peers):
-            named: dict[str, Any] = {f"peers.{k}": peer}
-            validate.integer(at_least=0, why=BY_INDEX, **named)
-        object.__setattr__(self, "peers", tuple(map(int, self.peers)))
+        peers = (faulty_peer(peer, f"peers.{k}") for k, peer in enumerate(self.peers))
+        object.__setattr__(self, "peers", tuple(peers))
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
                 "peers: must name one peer or more, each once, got "
@@ -52,7 +51,7 @@ class ByzantineAttack:
                 "is Byzantine"
             )
 
-    def peers_named(self) -> tuple[int, ...]:
+    def peers_named(self) -> tuple[Peer, ...]:
         """Return the Byzantine peers."""
         return self.peers
 
@@ -77,7 +76,7 @@ class SignFlip(MessageAttack):
     """Byzantine peers send their model with the sign flipped.
 
     Attributes:
-        peers: Indices of the Byzantine peers.
+        peers: The Byzantine peers, each as in ``ForgetRequest.whole_peer``.
         scale: They send ``-scale`` times the model; > 0.
 
     Example:
@@ -104,7 +103,7 @@ class NoisyMessages(MessageAttack):
     """Byzantine peers add fresh Gaussian noise to the model they send.
 
     Attributes:
-        peers: Indices of the Byzantine peers.
+        peers: The Byzantine peers, each as in ``ForgetRequest.whole_peer``.
         noise_std: Standard deviation per parameter; > 0.
 
     Example:
@@ -136,7 +135,7 @@ class LittleIsEnough(MessageAttack):
     is the sample standard deviation (divisor h - 1), and 0 for a single model.
 
     Attributes:
-        peers: Indices of the Byzantine peers.
+        peers: The Byzantine peers, each as in ``ForgetRequest.whole_peer``.
         z: Standard deviations below the mean.
 
     References:
@@ -173,7 +172,7 @@ class LabelFlip(ByzantineAttack):
     run's data keep the true labels.
 
     Attributes:
-        peers: Indices of the Byzantine peers.
+        peers: The Byzantine peers, each as in ``ForgetRequest.whole_peer``.
 
     Example:
         >>> from dfl_unlearn import FaultPlan, LabelFlip, SimulationConfig

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol, runtime_checkable
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.roster import Peer, validated_peer
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import Registry
 
@@ -16,8 +17,6 @@ Event = Literal["up", "down", "leave", "crash"]
 
 LAST_ROUND = 10_000_000
 """The largest round that a fault model may refer to."""
-BY_INDEX = "give the peer's position among the graph's nodes, counted from 0"
-"""The remedy for a fault model's invalid peer."""
 _OLDEST = 64  # maximum staleness in rounds; each costs one more copy of the state
 
 
@@ -25,7 +24,7 @@ _OLDEST = 64  # maximum staleness in rounds; each costs one more copy of the sta
 class FaultModel(Protocol):
     """Interface of a fault model: one kind of failure and its parameters."""
 
-    def peers_named(self) -> tuple[int, ...]:
+    def peers_named(self) -> tuple[Peer, ...]:
         """Return the peers that the model refers to, for a bounds check."""
         ...
 
@@ -39,10 +38,19 @@ fault_models: Registry[FaultModel] = Registry(
 )
 
 
+def faulty_peer(peer: object, argument: str) -> Peer:
+    """Validate a fault model's peer, which is given as in a forget request."""
+    found = validated_peer(peer, argument)
+    if isinstance(found, int):
+        named: dict[str, Any] = {argument: found}
+        validate.integer(at_least=0, why="or give its name as a string", **named)
+    return found
+
+
 class _AnyPeers:
     """Base of the fault models that can affect any peer and name none."""
 
-    def peers_named(self) -> tuple[int, ...]:
+    def peers_named(self) -> tuple[Peer, ...]:
         """Return no peers."""
         return ()
 
@@ -116,7 +124,7 @@ class ScheduledChurn:
         False
     """
 
-    events: tuple[tuple[int, int, Event], ...]
+    events: tuple[tuple[int, Peer, Event], ...]
     restart: Literal["neighbours", "checkpoint"] = "neighbours"
     checkpoint_every: int = 10
 
@@ -129,9 +137,8 @@ class ScheduledChurn:
                     f"{validate.safe_repr(event)}"
                 )
             when: dict[str, Any] = {f"events.{k}.0": event[0]}
-            whose: dict[str, Any] = {f"events.{k}.1": event[1]}
             validate.integer(at_least=0, at_most=LAST_ROUND, **when)
-            validate.integer(at_least=0, why=BY_INDEX, **whose)
+            faulty_peer(event[1], f"events.{k}.1")
             validate.one_of(
                 ("up", "down", "leave", "crash"), **{f"events.{k}.2": event[2]}
             )
@@ -143,7 +150,7 @@ class ScheduledChurn:
         """Whether any event is a crash."""
         return any(what == "crash" for _, _, what in self.events)
 
-    def peers_named(self) -> tuple[int, ...]:
+    def peers_named(self) -> tuple[Peer, ...]:
         """Return the peers of the events."""
         return tuple(peer for _, peer, _ in self.events)
 
@@ -279,7 +286,7 @@ class NetworkSplit:
 
     start: int
     end: int
-    peers: tuple[int, ...]
+    peers: tuple[Peer, ...]
 
     def __post_init__(self) -> None:
         """Validate the settings.
@@ -290,15 +297,14 @@ class NetworkSplit:
         validate.integer(start=self.start, at_least=0, at_most=LAST_ROUND)
         validate.integer(end=self.end, at_least=self.start + 1, at_most=LAST_ROUND)
         for k, peer in enumerate(self.peers):
-            named: dict[str, Any] = {f"peers.{k}": peer}
-            validate.integer(at_least=0, why=BY_INDEX, **named)
+            faulty_peer(peer, f"peers.{k}")
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
                 f"peers: must name each peer of one side once, got "
                 f"{validate.safe_repr(self.peers)}"
             )
 
-    def peers_named(self) -> tuple[int, ...]:
+    def peers_named(self) -> tuple[Peer, ...]:
         """Return the peers of one side."""
         return self.peers
 

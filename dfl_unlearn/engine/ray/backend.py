@@ -141,7 +141,7 @@ class RayBackend:
 
     def gather(self) -> PeerState:
         """Return a copy of the state of all peers."""
-        return check_finite(self._gather())
+        return check_finite(self._gather(), self._setup)
 
     def stop(self) -> TrainingRecord:
         """Return what was recorded since ``start``."""

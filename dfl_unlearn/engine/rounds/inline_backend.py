@@ -36,6 +36,7 @@ class Inline(InProcessBackend):
         self._gathered: PeerState | None = None
         self._kept = False  # whether a caller may still hold the gathered state
         self._everyone = np.arange(setup.data.n)
+        self._setup = setup
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
         data = LocalData.of(setup.data, config, setup.schedule)
         self._device = device_of(config)
@@ -89,7 +90,7 @@ class Inline(InProcessBackend):
                 slots = {name: rows.to("cpu", copy=copy) for name, rows in lent}
             params = slots.pop("params")
             self._gathered = check_finite(
-                PeerState(params=params, slots=slots, round=self._round)
+                PeerState(params=params, slots=slots, round=self._round), self._setup
             )
         return self._gathered
 

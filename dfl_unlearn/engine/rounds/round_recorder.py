@@ -76,7 +76,7 @@ class Recorder:
         if np.count_nonzero(bad):
             peer = int(np.flatnonzero(bad)[0])
             raise NumericalError(
-                f"peer {peer} became non-finite in round {t + 1} (loss "
+                f"{self._setup.called(peer)} became non-finite in round {t + 1} (loss "
                 f"{loss[peer]:g}, gradient norm {norms[peer]:g}); lower learning_rate "
                 "or set clip_norm"
             )
@@ -133,14 +133,14 @@ class Recorder:
         )
 
 
-def check_finite(state: PeerState) -> PeerState:
+def check_finite(state: PeerState, setup: EngineSetup) -> PeerState:
     """Return the state after checking that all its parameters are finite."""
     # One pass, 30 times as fast as a mask; min and max both propagate NaN.
     if not all(map(math.isfinite, state.params.aminmax())):
         finite = state.params.isfinite().all(dim=1)
         peer = int(torch.nonzero(~finite)[0])
         raise NumericalError(
-            f"peer {peer} became non-finite in round {state.round}; lower "
+            f"{setup.called(peer)} became non-finite in round {state.round}; lower "
             "learning_rate or set clip_norm"
         )
     return state

@@ -8,16 +8,17 @@ gap, including a kind unknown to it, rules it out. Trainers are identified by th
 exact class, since a subclass may behave arbitrarily.
 """
 
-from collections.abc import Collection, Iterator
-from typing import Literal, Protocol
+from collections.abc import Iterator
+from typing import Literal, Protocol, cast
 
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 Gap = Literal[
     "trainer",
@@ -103,23 +104,23 @@ def deviations_from_dsgd(
 def byzantine_peers(config: SimulationConfig) -> list[int]:
     """Return the Byzantine peers of a configuration, ascending."""
     lying = [one for one in config.faults.models if getattr(one, "lies", False)]
-    return sorted({peer for one in lying for peer in one.peers_named()})
+    return sorted({cast(int, peer) for one in lying for peer in one.peers_named()})
 
 
 def byzantine_assumptions(
-    config: SimulationConfig, left: Collection[int]
+    config: SimulationConfig, topology: Topology
 ) -> Iterator[Assumption]:
     """Yield the assumption that all guarantees need while Byzantine peers remain.
 
     Forgetting a Byzantine peer's samples does not make it honest, and it still forwards
     models.
     """
-    staying = [peer for peer in byzantine_peers(config) if peer not in left]
+    staying = [peer for peer in byzantine_peers(config) if peer not in topology.left]
     if not staying:
         return
     yield Assumption(
         name="peers that lied follow the protocol",
-        value=", ".join(f"peer {peer}" for peer in staying[:8])
+        value=", ".join(format_peer(topology.labels, peer) for peer in staying[:8])
         + (f", … ({len(staying)})" if len(staying) > 8 else ""),
         source="assumed",
         state="unknown",

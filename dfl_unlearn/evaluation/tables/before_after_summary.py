@@ -78,8 +78,8 @@ class Summary:
         """Return the formatted cells: name, set, five values, unit and note."""
         worst = _format_value(self.worst, self.unit)
         if self.worst is not None:
-            named = f" {self.worst_name}" if self.worst_name else ""
-            worst += validate.strip_control_chars(f" (peer {self.worst_peer}{named})")
+            name = self.worst_name or self.worst_peer
+            worst += validate.strip_control_chars(f" (peer {name})")
         return (
             validate.strip_control_chars(self.metric),
             validate.strip_control_chars(self.set),

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from dfl_unlearn.engine.backend_inputs import EngineSetup
-from dfl_unlearn.engine.input_reconciliation import bind_topology_schedule
+from dfl_unlearn.engine.input_reconciliation import bind_to_topology
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment.build_components import build_parts
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
@@ -60,7 +60,7 @@ def _traced_trainings(
             )
         except DflUnlearnError:  # the case fails with it, and the others still run
             continue
-        config = bind_topology_schedule(case.experiment.training, topology)
+        config = bind_to_topology(case.experiment.training, topology)
         setup = EngineSetup(
             schedule=config.schedule or topology,
             data=data,

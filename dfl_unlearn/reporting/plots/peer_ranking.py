@@ -46,14 +46,14 @@ def draw_ranking(topology: Topology, ranking: PeerRanking, figure: Figure) -> No
     colours = np.tile(_UNRANKED, (topology.n, 1))
     largest = float(np.abs(ranking.value).max()) or 1.0
     # 0 is white. The darkest ends of the map would hide the peers' numbers.
-    colours[list(ranking.peers)] = colormaps["RdBu"](
+    colours[list(ranking.positions)] = colormaps["RdBu"](
         0.5 + 0.4 * ranking.value / largest
     )
-    places = node_positions(topology, ranking.peers[0])
+    places = node_positions(topology, ranking.positions[0])
     graph, bars, inches = _panels(figure, ranking, places)
-    ends = list(dict.fromkeys((ranking.peers[0], ranking.peers[-1])))
+    ends = list(dict.fromkeys((ranking.positions[0], ranking.positions[-1])))
     priority = np.zeros(topology.n)
-    priority[list(ranking.peers)] = np.abs(ranking.value)
+    priority[list(ranking.positions)] = np.abs(ranking.value)
     draw_coloured_topology(
         graph,
         topology,
@@ -67,7 +67,7 @@ def draw_ranking(topology: Topology, ranking: PeerRanking, figure: Figure) -> No
     )
     _draw_bars(bars, ranking, colours, inches[0])
     key = "Peers have the colours of their bars, and the first and last are circled."
-    if len(ranking.peers) < len(topology.members):
+    if len(ranking.positions) < len(topology.members):
         key += " Grey peers were not ranked."
     add_caption(figure, ranking.meaning, key)
     keep_rows(figure, lambda: _rows(ranking))
@@ -78,7 +78,7 @@ def _panels(
 ) -> tuple[Axes, Axes, tuple[float, float]]:
     """Return the axes of the graph and of the bars, and the graph's size in inches."""
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
-    rows = min(len(ranking.peers), 2 * _BARS_AT_EACH_END + 1)
+    rows = min(len(ranking.positions), 2 * _BARS_AT_EACH_END + 1)
     # The axis and its label take a fixed height, which a few bars cannot make up for.
     bars_height = scale_length_to_font(max(0.16 * rows + 0.6, 0.13 * rows + 0.85))
     if isinstance(figure, BorrowedAxes):
@@ -103,8 +103,10 @@ def _panels(
 def _draw_bars(axes: Axes, ranking: PeerRanking, colours: Floats, width: float) -> None:
     """Draw a bar per peer, or for both ends of a long ranking."""
     labels = ranking.run.topology.labels
-    names = [escape_label(peer_label(labels, i), _NAME_LETTERS) for i in ranking.peers]
-    values, fills = ranking.value, colours[list(ranking.peers)]
+    names = [
+        escape_label(peer_label(labels, i), _NAME_LETTERS) for i in ranking.positions
+    ]
+    values, fills = ranking.value, colours[list(ranking.positions)]
     if (hidden := len(names) - 2 * _BARS_AT_EACH_END) > 1:
         middle = slice(_BARS_AT_EACH_END, -_BARS_AT_EACH_END)
         names[middle] = [f"{hidden} more"]
@@ -125,7 +127,7 @@ def _draw_bars(axes: Axes, ranking: PeerRanking, colours: Floats, width: float) 
 
 def _rows(ranking: PeerRanking) -> Iterator[dict[str, Any]]:
     names = peer_labels(ranking.run.topology.labels)
-    for k, peer in enumerate(ranking.peers):
+    for k, peer in enumerate(ranking.positions):
         yield {
             "peer": peer,
             "name": names[peer],

@@ -20,6 +20,7 @@ from dfl_unlearn._core.files.atomic_write import writing
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import (
     AppError,
     InputFileError,
@@ -113,7 +114,8 @@ class AppView:
         metrics, invalid = _collect_metrics("with", network)
         models = {"arrays": network.stacked()}
         if forget_peer is None:
-            trace = network.influence(min(set(range(topology.n)) - setup.absent))
+            first = min(set(range(topology.n)) - setup.absent)
+            trace = network.influence(Position(first))
         else:
             other, trace = network.without(forget_peer)
             more, more_invalid = _collect_metrics("without", other)

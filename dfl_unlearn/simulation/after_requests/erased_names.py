@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._core.roster import as_integer
 from dfl_unlearn.data.labels import erased_label, unique_labels
 from dfl_unlearn.data.peer_data import REMOVED, PeerData
 from dfl_unlearn.data.record_lookup import class_with_label
@@ -29,10 +30,11 @@ class ErasedNames:
             tests = rest.source_records.test_ids
             tested = () if tests is None else tests[rest.test_owners != REMOVED]
             self._ids = {*ids[rest.keep], *tested}
+        self._has_node_names = data.node_names is not None
         self._absent: set[int] = set()
         if rest.classes is not None:
             batches = (
-                *map(rest.local, range(rest.n)),
+                *(rest.local(rest.roster.at(peer)) for peer in range(rest.n)),
                 rest.test,
                 *(rest.own_tests or ()),
             )
@@ -54,6 +56,11 @@ class ErasedNames:
         """Return the tables of an experiment without those ids, labels and images."""
         config = _without_concepts(config)
         tables = {**config, "data": self.in_data_entry(config["data"])}
+        backdoor = tables["data"].get("backdoor") or {}
+        target = backdoor.get("target")
+        is_label = isinstance(target, str) and not self._remains(target)
+        if is_label or (isinstance(target, int) and self._may_be_label(target)):
+            tables["data"]["backdoor"] = {**backdoor, "target": _PLACEHOLDER}
         if "forget" in config:
             tables["forget"] = list(map(self._request, config["forget"]))
         if "events" in config:
@@ -75,10 +82,21 @@ class ErasedNames:
                 x if x in self._ids else _PLACEHOLDER for x in form["ids"]
             ]
         if form.get("kind") == "graph":
-            request |= _without_node_names(form)
+            request |= _without_node_names(form, self._has_node_names)
+        if self._may_be_label(form.get("class_id")):
+            del request["class_id"]
+            request["label"] = _PLACEHOLDER
         if "label" in form and not self._remains(form["label"]):
             request["label"] = _PLACEHOLDER
         return request
+
+    def _may_be_label(self, class_id: int | None) -> bool:
+        """Return whether a ``class_id`` may be a label that no sample has any more."""
+        classes = self._data.classes
+        if class_id is None or classes is None:
+            return False
+        is_number = any(as_integer(str(label)) is not None for label in classes)
+        return is_number and not self._remains(class_id)
 
     def _remains(self, label: Any) -> bool:
         try:
@@ -87,10 +105,11 @@ class ErasedNames:
             return False
 
 
-def _without_node_names(form: Mapping[str, Any]) -> dict[str, Any]:
+def _without_node_names(form: Mapping[str, Any], has_names: bool) -> dict[str, Any]:
     """Return the nodes and edges of a request by name, with a placeholder for each."""
     nodes, edges = form.get("nodes", ()), form.get("edges", ())
-    if not any(isinstance(node, str) for node in chain(nodes, *edges)):
+    has_texts = any(isinstance(node, str) for node in chain(nodes, *edges))
+    if not has_texts and (form.get("by") == "index" or not has_names):
         return {}
     placeholders = (f"{_PLACEHOLDER} {k}" for k in count())
     erased = {

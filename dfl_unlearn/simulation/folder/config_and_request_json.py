@@ -4,7 +4,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
+from dfl_unlearn._core.roster import Position
 from dfl_unlearn._core.settings_serialization import settings_to_dicts, stored_fields
+from dfl_unlearn.accounting.ledger.account_names import PositionalId
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, trainers
@@ -51,7 +53,9 @@ def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
             "local_layers": _lists_to_tuples(values.get("local_layers", ())),
             "faults": _faults_from_dict(values["faults"]),
             "record": RecordPlan(**{**record, "parts": frozenset(record["parts"])}),
-            "privacy_budget": PrivacyBudget(**values["privacy_budget"]),
+            "privacy_budget": PrivacyBudget(**values["privacy_budget"]).with_accounts(
+                PositionalId
+            ),
             "clock": NetworkClock(**values["clock"]),
         }
     )
@@ -109,7 +113,7 @@ def _faults_from_dict(values: Mapping[str, Any]) -> FaultPlan:
     for entry in values.get("models", ()):
         given = {name: _lists_to_tuples(value) for name, value in entry.items()}
         models.append(fault_models.build(given.pop("use"), **given))
-    return FaultPlan(**{**values, "models": tuple(models)})
+    return FaultPlan(**{**values, "models": tuple(models)}).with_peers(Position)
 
 
 def _lists_to_tuples(value: Any) -> Any:

@@ -24,7 +24,7 @@ from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
 from dfl_unlearn.engine.failures.plan import FaultPlan, as_fault_plan
 from dfl_unlearn.engine.input_reconciliation import (
-    bind_topology_schedule,
+    bind_to_topology,
     float_labels_to_classes,
 )
 from dfl_unlearn.engine.rounds.optimizer_options import normalize_optimizer_name
@@ -199,7 +199,7 @@ def default_training(
     config = _completed(data, model, settings, steps)
     if {*settings, *steps}.isdisjoint(("learning_rate", "optimizer", "local")):
         check_scale(data, model, config)
-    network = bind_topology_schedule(config, topology).schedule or topology
+    network = bind_to_topology(config, topology).schedule or topology
     is_chosen = settings.get("trainer") is not None or config.trainer != DSgd()
     has_mass = config.faults and config.faults.weight_policy == "push_sum"
     # Rows that do not sum to 1 scale the models, which push-sum divides out.

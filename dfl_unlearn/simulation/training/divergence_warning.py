@@ -5,6 +5,7 @@ its recent values, since small losses can rise tenfold from batch to batch.
 """
 
 import logging
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,10 +25,14 @@ class DivergenceMonitor:
     """Monitors the losses of every round and warns at most once."""
 
     def __init__(
-        self, data: PeerData, model: FlatModel, config: SimulationConfig
+        self,
+        data: PeerData,
+        model: FlatModel,
+        config: SimulationConfig,
+        called: Callable[[int], str] = "peer {}".format,
     ) -> None:
-        """Prepare for the rounds of one training."""
-        self._config = config
+        """Prepare for the rounds of one training; ``called`` names a peer."""
+        self._config, self._called = config, called
         sizes, private = data.sizes, config.private
         self._rows = (
             np.minimum(sizes, config.local.batch_size or sizes)
@@ -70,9 +75,9 @@ class DivergenceMonitor:
         peer = int(found[np.argmax(loss[found])])
         rate = self._config.local.rate(done - 1, self._config.rounds)
         _log.warning(
-            "peer %d: loss rose from %.3g to %.3g by round %d, which is worse than "
+            "%s: loss rose from %.3g to %.3g by round %d, which is worse than "
             "random guessing; lower learning_rate (%g in that round)",
-            peer,
+            self._called(peer),
             self._usual[peer],
             loss[peer],
             done,

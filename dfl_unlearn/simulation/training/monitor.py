@@ -161,7 +161,9 @@ class Monitor:
         self._recorder = recorder
         self._checkpointer = checkpointer
         self._began = began
-        self._divergence = DivergenceMonitor(setup.data, setup.model, setup.config)
+        self._divergence = DivergenceMonitor(
+            setup.data, setup.model, setup.config, setup.called
+        )
         self._timer = RoundTimer(
             setup, backend, start.rows, joins, has_callbacks=bool(callbacks)
         )

@@ -7,11 +7,14 @@ function gives the same topologies to training, replay and retraining.
 
 import logging
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
+from numbers import Integral
+from typing import Self
 
+import networkx as nx
 import numpy as np
 from scipy.sparse import coo_array, csr_array
 from scipy.sparse.csgraph import connected_components
@@ -31,10 +34,10 @@ from dfl_unlearn.topology.mixing import Stochastic
 from dfl_unlearn.topology.schedules import (
     Constant,
     TopologySequence,
+    positions_of_nodes,
     schedules,
-    warn_of_ignored_names,
 )
-from dfl_unlearn.topology.time_varying.base import ChangingNetwork
+from dfl_unlearn.topology.time_varying.base import ChangingNetwork, peers_of_numbers
 from dfl_unlearn.topology.time_varying.round_topology import (
     Network,
     as_edge_array,
@@ -66,6 +69,9 @@ class ListedNetworks(ChangingNetwork):
             self-weight, as in ``0>0:0.75``.
         order: Index into ``networks`` for each round; training cannot run longer. None
             cycles through the topologies.
+        nodes: The name that each number in ``networks`` stands for. Without them, a
+            number is a position if ``n`` is stated; otherwise it is a name if the
+            peers' names are integers.
 
     Example:
         >>> from dfl_unlearn import ListedNetworks
@@ -76,6 +82,7 @@ class ListedNetworks(ChangingNetwork):
 
     networks: tuple[str, ...]
     order: tuple[int, ...] | None = None
+    nodes: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         """Check the fields, and every topology once the number of peers is known."""
@@ -109,7 +116,8 @@ class ListedNetworks(ChangingNetwork):
 
         Args:
             function: Takes the round, from 0, and returns the same as
-                ``ChangingNetwork.network``. It is called once per round, in order.
+                ``ChangingNetwork.network``, but its nodes are matched with the peers
+                by name. It is called once per round, in order.
             rounds: Maximum number of training rounds, including those of ``resume``.
                 Protocol rounds beyond that restart from the first topology.
 
@@ -119,19 +127,35 @@ class ListedNetworks(ChangingNetwork):
         validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
         numbers: dict[str, int] = {}
         order, links = [], 0
-        is_named = False
+        nodes: dict[str, int] = {}
         for t in range(rounds):
-            network = function(t)
-            if isinstance(network, Topology) and has_names(network.labels):
-                is_named = True
-            text = _serialize_topology(network, f"schedule({t})")
+            known = len(nodes)
+            text = _serialize_by_name(function(t), nodes, f"schedule({t})")
+            if known < len(nodes) and not known and any(numbers):
+                raise InvalidArgumentError(
+                    f"schedule({t}): must have numbers as its nodes like the rounds "
+                    "before it, got names; name the nodes in every round"
+                )
             if text not in numbers:
                 links += text.count(" ") + 1
                 check_limit(_LINKS, links, "schedule")
             order.append(numbers.setdefault(text, len(numbers)))
-        if is_named:
-            warn_of_ignored_names()
-        return cls(networks=tuple(numbers), order=tuple(order))
+        return cls(
+            networks=tuple(numbers), order=tuple(order), nodes=tuple(nodes) or None
+        )
+
+    def fitted(self, topology: Topology, seed: int) -> Self:
+        """Return the schedule with the positions that its nodes have in a run."""
+        if self.nodes is None and (self.n or not topology.roster.has_names):
+            return super().fitted(topology, seed)
+        if self.nodes is None:
+            links = (link for text in self.networks for link in _LINK.finditer(text))
+            numbers = {int(link[end]) for link in links for end in (1, 3)}
+            peers = peers_of_numbers(numbers, topology.roster)
+        else:
+            peers = dict(enumerate(positions_of_nodes(self.nodes, topology.roster)))
+        networks = tuple(_renumbered(text, peers) for text in self.networks)
+        return replace(self, n=self.n or topology.n, networks=networks, nodes=None)
 
     @property
     def stochastic(self) -> Stochastic:
@@ -160,7 +184,8 @@ class ListedNetworks(ChangingNetwork):
 
     def __repr__(self) -> str:
         """Return the size and a digest; the lists may be long."""
-        digest = sha256(repr((self.networks, self.order)).encode()).hexdigest()
+        lists = self.networks, self.order, *(self.nodes or ())
+        digest = sha256(repr(lists).encode()).hexdigest()
         return (
             f"ListedNetworks(n={self.n}, {len(self.networks)} networks, {digest:.32})"
         )
@@ -216,6 +241,43 @@ def to_listed_schedule(schedule: TopologySchedule) -> TopologySchedule:
         _serialize_topology(each, "topologies") for each in schedule.topologies
     )
     return ListedNetworks(n=schedule.n, networks=texts)
+
+
+def _serialize_by_name(given: Network, nodes: dict[str, int], where: str) -> str:
+    """Serialise a round; named nodes are counted in ``nodes``, which this extends."""
+    if isinstance(given, Topology):
+        text = _serialize_topology(given, where)
+        if not (nodes or has_names(given.labels)):
+            return text
+        numbers = [nodes.setdefault(name, len(nodes)) for name in given.labels]
+        return _renumbered(text, dict(enumerate(numbers)))
+    if isinstance(given, Iterator):
+        given = list(given)
+    if isinstance(given, list | tuple) and _has_named_ends(given, nodes):
+        given = nx.Graph(list(given))
+    if isinstance(given, nx.Graph) and (
+        nodes or not all(isinstance(node, Integral) for node in given)
+    ):
+        count = {x: nodes.setdefault(str(x), len(nodes)) for x in given}
+        given = nx.relabel_nodes(given, count)
+    return _serialize_topology(given, where)
+
+
+def _has_named_ends(pairs: Sequence[object], nodes: Mapping[str, int]) -> bool:
+    """Return whether these are pairs of names, or of any nodes after such a round."""
+    ends = [pair for pair in pairs if isinstance(pair, list | tuple) and len(pair) == 2]
+    has_texts = any(isinstance(end, str) for pair in ends for end in pair)
+    return len(ends) == len(pairs) and (has_texts or bool(nodes))
+
+
+def _renumbered(text: str, numbers: Mapping[int, int]) -> str:
+    """Return the edges of a topology with other numbers for its nodes."""
+
+    def renumbered(link: re.Match[str]) -> str:
+        sender, taker = (numbers.get(int(x), int(x)) for x in (link[1], link[3]))
+        return f"{sender}{link[2]}{taker}{f':{link[4]}' if link[4] else ''}"
+
+    return _LINK.sub(renumbered, text)
 
 
 def _serialize_topology(given: Network, where: str) -> str:

@@ -18,6 +18,7 @@ from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple_graph import check_connected
 from dfl_unlearn.topology.time_varying.base import (
     RandomNetwork,
+    peers_of_numbers,
     version_stable_permutation,
 )
 from dfl_unlearn.topology.time_varying.round_topology import (
@@ -38,7 +39,8 @@ class RandomMatching(RandomNetwork):
 
     Attributes:
         links: The pairs that can be matched. None takes the edges of the run's
-            topology, or all pairs outside a run.
+            topology, or all pairs outside a run. If ``n`` is stated, they are
+            positions; otherwise an integer is a name if the names are integers.
 
     Example:
         >>> from dfl_unlearn import RandomMatching
@@ -61,6 +63,10 @@ class RandomMatching(RandomNetwork):
 
     def fitted(self, topology: Topology, seed: int) -> Self:
         """Return the schedule with its unset fields filled in from a run."""
+        if self.links is not None and not self.n:
+            peer = peers_of_numbers({i for x in self.links for i in x}, topology.roster)
+            links = tuple((peer[i], peer[j]) for i, j in self.links)
+            return replace(self, n=topology.n, links=links).fitted(topology, seed)
         found, n = super().fitted(topology, seed), topology.n
         if self.links is not None or found.n != n:
             return found

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from dfl_unlearn._core.roster import name_of
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
@@ -78,7 +79,7 @@ def describe_pending_peers(
             f"{_format_peer_list(here)} still {holds} residual influence ({norms})"
         )
     parts += [
-        f"peer {i} left at round {left[i]} with residual influence "
+        f"peer {name_of(i)} left at round {left[i]} with residual influence "
         f"{_format_residual(i, residual[i])}"
         for i in pending
         if i in left
@@ -92,13 +93,13 @@ def describe_pending_peers(
 def _format_residual(peer: int, residual: Residual) -> str:
     value, mode = residual
     if value is None:
-        return f"‖S_{peer}‖ not known"
-    shown = f"‖S_{peer}‖ ≤ {round_up(value, 3):g}"
+        return f"‖S_{name_of(peer)}‖ not known"
+    shown = f"‖S_{name_of(peer)}‖ ≤ {round_up(value, 3):g}"
     return shown if mode == "exact" else f"{shown} by {mode.replace('_', ' ')}"
 
 
 def _format_peer_list(peers: list[int]) -> str:
-    return f"peer{'s' if len(peers) > 1 else ''} {', '.join(map(str, peers))}"
+    return f"peer{'s' if len(peers) > 1 else ''} {', '.join(map(name_of, peers))}"
 
 
 def progress_to_json(

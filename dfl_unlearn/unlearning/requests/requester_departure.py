@@ -47,9 +47,11 @@ def check_reference_peers(
     """Reject a reference trained with other peers than those that remain."""
     left = run.network_after(request).left
     if reference.topology.left != left:
+        needed = [*map(run.topology.roster.key, left)]
+        got = [*map(reference.topology.roster.key, reference.topology.left)]
         raise InvalidArgumentError(
-            f"reference: must be trained without the peers {list(left)}, which leave "
-            f"or have left, got a run without {list(reference.topology.left)}; pass "
+            f"reference: must be trained without the peers {needed}, which leave "
+            f"or have left, got a run without {got}; pass "
             "reference=True, or leave_out(run, request)"
         )
 

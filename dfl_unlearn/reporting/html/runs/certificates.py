@@ -313,9 +313,11 @@ def _certificate_details(certificate: Certificate) -> list[object]:
             ("Accountant", certificate.accountant.replace("_", " ")),
         ]
     if certificate.observers:
-        facts.append(("Released to", wording.abbreviate_names(certificate.observers)))
+        facts.append(
+            ("Released to", wording.abbreviate_names(certificate.observer_names))
+        )
     if certificate.pending_peers:
-        facts.append(("Not corrected", ", ".join(map(str, certificate.pending_peers))))
+        facts.append(("Not corrected", ", ".join(certificate.pending_names)))
     parts: list[object] = [h.description_list(facts)]
     parts += _titled_list("Reasons for this status", certificate.reasons)
     if certificate.assumptions:

@@ -128,8 +128,7 @@ def _summary_cells(line: Summary) -> tuple[object, ...]:
     unit = "" if line.metric.endswith("-auc") else line.unit
     worst = text_formatting.format_number(line.worst, unit)
     if line.worst_peer is not None:
-        name = f" {line.worst_name}" if line.worst_name else ""
-        worst += f" (peer {line.worst_peer}{name})"
+        worst += f" (peer {line.worst_name or line.worst_peer})"
     meaning = glossary.describe_metric(line.metric)
     said = "" if unit == "fraction" else unit
     return (

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._core.roster import Position
+from dfl_unlearn._core.roster import Position, name_of
 from dfl_unlearn.data.batch import TensorBatch, label_groups
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -32,8 +32,9 @@ def check_lenders(
     remedy = "use a method that needs no retain set, such as salun, or retrain"
     if not has_comparable_inputs(task.model, retain.store.inputs):
         raise UnsupportedRequestError(
-            f"request: must leave peer {task.peer} a retain set, got none, and tokens, "
-            f"nodes or inputs of one number have no means to lend; {remedy}"
+            f"request: must leave peer {name_of(task.peer)} a retain set, got none, "
+            "and tokens, nodes or inputs of one number have no means to lend; "
+            f"{remedy}"
         )
     classes = (
         rows
@@ -44,7 +45,8 @@ def check_lenders(
     if largest < LEAST_GROUP:
         raise UnsupportedRequestError(
             f"request: must leave some peer {LEAST_GROUP} samples of one class, whose "
-            f"mean it can lend to peer {task.peer}, got at most {largest}; {remedy}"
+            f"mean it can lend to peer {name_of(task.peer)}, got at most {largest}; "
+            f"{remedy}"
         )
 
 
@@ -68,9 +70,9 @@ def with_lent_means(
     else:
         transport.gather(_KIND, nbytes, counts, task.peer)
     peers.notes.append(
-        f"peer {task.peer} has no retain set, so {len(lenders)} of the other peers "
-        f"lent it {len(inputs):,} means of at least {LEAST_GROUP} retained samples "
-        "each, with labels and without noise; whoever relayed them saw them too"
+        f"peer {name_of(task.peer)} has no retain set, so {len(lenders)} of the other "
+        f"peers lent it {len(inputs):,} means of at least {LEAST_GROUP} retained "
+        "samples each, with labels and without noise; whoever relayed them saw them too"
     )
     means = TensorBatch(torch.stack(inputs), torch.stack(labels))
     rows = np.arange(len(means))

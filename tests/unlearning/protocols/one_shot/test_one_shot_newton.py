@@ -361,7 +361,7 @@ def test_a_claim_about_all_messages_allows_no_message_without_noise():
     for base, request, got in (
         (run, REQUESTS["class"], "several owners"),
         (run, REQUESTS["peer that leaves"], "an owner that leaves"),
-        (outcome.as_run(), REQUESTS["peer"], "statistics that peer 1 holds"),
+        (outcome.as_run(), REQUESTS["peer"], "statistics that another peer holds"),
         (trained("ridge-head"), SAMPLES, "ridge-head"),
     ):
         with pytest.raises(UnsupportedRequestError, match=f"must be 'joint'.*{got}"):
