@@ -204,7 +204,7 @@ def test_a_regression_has_a_mean():
 
 def test_training_needs_all_rows(run):
     hidden = replace(samples(run), forget=None)
-    with pytest.raises(MissingInputError, match="local_task"):
+    with pytest.raises(MissingInputError, match="must provide all samples"):
         TWO_BY_THREE.train(hidden, RngTree(0))
     assert mlp().size == TWO_BY_THREE.train(samples(run), RngTree(0)).params.numel()
 

@@ -138,13 +138,12 @@ def test_only_a_regression_with_too_few_steps_falls_back(monkeypatch):
 def test_only_a_regression_takes_more_than_three_passes():
     sizes = [900, 700, 800, 1000, 600]
 
-    def passes(data, *earlier):
+    def passes(data):
         run = planned_for(1000, trained(data, "mlp", rounds=1))
-        plan = StepPlan.of(run, 2, earlier)
+        plan = StepPlan.of(run, 2)
         return plan.steps * plan.batch_size / sum(sizes)
 
     assert passes(regression(sizes)) > 4
-    assert passes(regression(sizes), "three_passes") <= 3
     assert passes(blobs(sizes)) <= 3
 
 

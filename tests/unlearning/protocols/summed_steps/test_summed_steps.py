@@ -293,12 +293,11 @@ def test_learned_embeddings_get_more_passes_and_no_cap(learned):
     assert planned.limit.startswith("not capped") == learned
 
 
-def test_a_transformer_takes_shorter_steps_except_in_stored_attempts():
+def test_a_transformer_takes_shorter_steps():
     plain, normalized = (
         trained().model,
         FlatModel.from_module(
             nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4)), nn.CrossEntropyLoss()
         ),
     )
-    assert [reach(model, ()) for model in (plain, normalized)] == [1.8, 1.0]
-    assert reach(normalized, ["long_steps"]) == 2.5
+    assert [reach(model) for model in (plain, normalized)] == [1.8, 1.0]
