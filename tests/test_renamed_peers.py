@@ -8,8 +8,10 @@ float64, so the results agree by name, up to rounding.
 import inspect
 import json
 import re
+from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
+from io import StringIO
 from typing import get_args
 
 import networkx as nx
@@ -306,6 +308,12 @@ def privacy(w, tmp):
     yield sorted(w.who(x) for x in left.index[left["budget-left"] < 100])
 
 
+def typed(*words):
+    with redirect_stdout(StringIO()) as printed, pytest.raises(SystemExit, match="0"):
+        cli.main([*map(str, words)])
+    return printed.getvalue()
+
+
 def accounts(w, text):
     return sorted({w.who(name) for name in re.findall(r"peer:(\w+)", text)})
 
@@ -319,6 +327,11 @@ def documents(w, tmp):
     yield accounts(w, " ".join(row.owner for row in rows))
     yield outcome.ledger.epsilon(f"peer:{name}", f"peer:{w.names[0]}", 1e-5)
     yield accounts(w, " ".join(outcome.certificate.observer_names))
+    shown = json.loads(typed("ledger", run.folder, "--json", "--owner", f"peer:{name}"))
+    ((row, *_),) = filter(None, shown.values())
+    yield accounts(w, row.get("owner_name", row["owner"]))
+    yield outcome.ledger.epsilon(row["owner"], "public", 1e-5)
+    yield accounts(w, typed("ledger", run.folder, "--observer", f"peer:{w.names[0]}"))
     assert f"peer:{name} sent" in str(outcome.certificate)
     assert f"2 samples of peer {name}" in str(outcome)
     assert f"samples({name!r}," in repr(outcome)
@@ -355,13 +368,8 @@ def files_and_flags(w, tmp):
     labels = run.topology.labels
     yield [w.who(labels[outcome.request.requester]) for outcome in outcomes]
     yield [w.who(labels[peer]) for peer in run.config.faults.models[0].peers]
-    with pytest.raises(SystemExit, match="0"):
-        cli.main(
-            [
-                *("unlearn", str(run.folder), "--peer", str(w.names[1]), "--all"),
-                *("--protocol", "retrain", "--no-reference", "--commit"),
-            ]
-        )
+    how = "--protocol", "retrain", "--no-reference", "--commit"
+    typed("unlearn", run.folder, "--peer", w.names[1], "--all", *how)
     yield [w.who(labels[i]) for i in dfl.load_run(run.folder).carried_out[0].rows]
 
 

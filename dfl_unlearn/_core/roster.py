@@ -67,6 +67,11 @@ class Roster:
         """Whether any name differs from the position of its peer."""
         return has_names(self.names)
 
+    @cached_property
+    def has_integer_names(self) -> bool:
+        """Whether an integer can mean another peer than the one at that position."""
+        return any(self.numbered(i) != [i] for i in range(len(self.names)))
+
     def index(self, peer: Peer) -> Position:
         """Return the position of a peer that a user has given.
 

@@ -76,8 +76,7 @@ def _training(training: Table, peers: Roster) -> dict[str, Any]:
         }
     schedule = training.get("schedule") or {}
     has_pairs = schedule.get("networks") or schedule.get("links")
-    has_integer_names = any(_name(i, peers) != i for i in range(len(peers.names)))
-    if has_pairs and has_integer_names:  # with ``n``, the pairs are positions
+    if has_pairs and peers.has_integer_names:  # with ``n``, the pairs are positions
         found["schedule"] = {**schedule, "n": len(peers.names)}
     if budget := training.get("privacy_budget"):
         limits = {

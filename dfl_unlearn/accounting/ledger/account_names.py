@@ -3,7 +3,10 @@
 A ledger's entries are hashed and key the noise, so they count peers by position.
 """
 
+from dataclasses import replace
+
 from dfl_unlearn._core.roster import Roster
+from dfl_unlearn.accounting.ledger.composition import LedgerRow
 from dfl_unlearn.accounting.ledger.entries import colluding_observer_id
 
 _PREFIX = "peer:"
@@ -42,3 +45,9 @@ def by_name(account: str, roster: Roster | None) -> str:
         return account
     names = [_PREFIX + roster.label(int(peer)) for peer in peers]
     return names[0] if len(names) == 1 else "{" + ",".join(names) + "}"
+
+
+def named_row(row: LedgerRow, roster: Roster | None) -> LedgerRow:
+    """Return a row of a ledger's table as it is shown."""
+    owner, observer = by_name(row.owner, roster), by_name(row.observer, roster)
+    return replace(row, owner=owner, observer=observer)

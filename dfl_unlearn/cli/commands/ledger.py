@@ -12,7 +12,9 @@ from dfl_unlearn.cli.output import common, print_even_if_quiet, print_info, prin
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 
 if TYPE_CHECKING:
+    from dfl_unlearn._core.roster import Roster
     from dfl_unlearn.accounting.bounds.prv_crosscheck import SecondOpinion
+    from dfl_unlearn.accounting.ledger.composition import LedgerRow
     from dfl_unlearn.reporting.results.ledgers import RunLedgers
 
 
@@ -59,6 +61,7 @@ def ledger(
     Example with two colluding observers: [bold]dfl-unlearn ledger demo --observer
     '{peer:0,peer:3}'[/bold].
     """
+    from dfl_unlearn.accounting.ledger.account_names import named_row
     from dfl_unlearn.accounting.ledger.composition import format_rows
     from dfl_unlearn.reporting.results.ledgers import RunLedgers
     from dfl_unlearn.tracing.pairwise_privacy_conditions import NO_NOISE
@@ -85,14 +88,20 @@ def ledger(
         return
     found = books.rows(owner=owner, observer=observer, delta=delta)
     if common.as_json:
-        print_json({title: list(map(asdict, rows)) for title, rows in found.items()})
+        print_json(
+            {
+                title: [_as_json(row, books.roster) for row in rows]
+                for title, rows in found.items()
+            }
+        )
         return
     for title, rows in found.items():
         if not rows:
             print_even_if_quiet(f"{books.describe(title)}: no noisy release")
             continue
         print_even_if_quiet(f"{books.describe(title)}:")
-        for line in format_rows(rows, rows[0].delta).split("\n"):
+        named = [named_row(row, books.roster) for row in rows]
+        for line in format_rows(named, rows[0].delta).split("\n"):
             print_even_if_quiet(f"  {line}")
     if any(found.values()):
         print_info("")
@@ -115,6 +124,17 @@ def ledger(
             _print_pairwise(books, owner, observer, delta, every_peer=False)
         except DflUnlearnError as error:  # e.g. the data are not in the folder
             print_info(f"No ε between peers (see pairwise_epsilon in Python): {error}")
+
+
+def _as_json(row: "LedgerRow", roster: "Roster | None") -> dict[str, object]:
+    """Return an account with ids that ``--owner`` takes, and with the peers' names."""
+    from dfl_unlearn.accounting.ledger.account_names import named_row
+
+    if roster is None:
+        return asdict(row)
+    named = named_row(row, roster)
+    ids = asdict(named if roster.has_integer_names else row)
+    return ids | {"owner_name": named.owner, "observer_name": named.observer}
 
 
 def _print_by_peer(books: "RunLedgers", owner: str | None) -> None:
