@@ -28,6 +28,7 @@ per_class = 20
 use = "mlp"
 hidden = [4]
 [training]
+converge = false
 rounds = 3
 [[forget]]
 kind = "samples"

@@ -26,6 +26,7 @@ use = "gaussian-classes"
 per_class = 20
 dim = 100  # the more parameters, the fewer releases measure the noise
 [training]
+converge = false
 rounds = 10
 [training.local]
 learning_rate = 0.1
@@ -142,6 +143,7 @@ l2 = 0.03
 bias = false
 zero_start = true
 [training]
+converge = false
 rounds = 4
 dtype = "float64"
 evaluate_every = 0

@@ -76,9 +76,9 @@ def trained(kind, seed):
         module = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), Noise(), nn.Linear(8, 3))
     model = dfl.FlatModel.from_module(module, "cross-entropy", saw="no_data")
     local = dfl.LocalSteps(batch_size=8, clip_norm=1.0 if kind == "clipped" else None)
-    config = dfl.SimulationConfig(rounds=5, local=local, seed=seed)
+    config = dfl.SimulationConfig.plain(rounds=5, local=local, seed=seed)
     if kind == "private":
-        config = dfl.SimulationConfig(rounds=5, trainer=dfl.DpGossip(), seed=seed)
+        config = dfl.SimulationConfig.plain(rounds=5, trainer=dfl.DpGossip(), seed=seed)
     record = dfl.RecordPlan.for_protocols(*ENTRIES.values())
     return dfl.simulate("path", DATA, model, replace(config, record=record))
 

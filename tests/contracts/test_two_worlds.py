@@ -212,7 +212,7 @@ def test_fast_retraining_is_exact_with_augmentation(options, kernel):
         local = dfl.LocalSteps(
             batch_size=8, crop_padding=int(augmented), flip=augmented
         )
-        config = dfl.SimulationConfig(
+        config = dfl.SimulationConfig.plain(
             rounds=3, local=local, kernel="auto" if norms else kernel
         )
         run = dfl.simulate(

@@ -125,11 +125,11 @@ def test_a_class_that_only_forgotten_rows_have_is_no_secret():
     for label, status in ((1, "certified"), (2, "heuristic"), (5, "heuristic")):
         peers = two_peers(label)
         data = PeerData.from_tensors(peers, test=peers[0])
-        run = simulate("ring", data, "logistic", SimulationConfig(rounds=20))
+        run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=20))
         found = unlearn(run, request, "newton-fisher").certificate
         assert found.status == status
         stated = PeerData.from_tensors(peers, test=peers[0], num_classes=6)
-        run = simulate("ring", stated, "logistic", SimulationConfig(rounds=20))
+        run = simulate("ring", stated, "logistic", SimulationConfig.plain(rounds=20))
         assert unlearn(run, request, "newton-fisher").certificate.status == "certified"
 
 
@@ -151,7 +151,7 @@ def test_frozen_statistics_are_part_of_what_retraining_claims(saw, status):
         module, "cross-entropy", l2=0.01, batch_norm="freeze", saw=saw, start="fresh"
     )
     data = PeerData.from_tensors(peers, test=peers[0], num_classes=2)
-    run = simulate("ring", data, model, SimulationConfig(rounds=3))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=3))
     request = ForgetRequest.samples(peer=1, indices=[0])
     certificate = unlearn(run, request, "retrain").certificate
     assert certificate.status == status
@@ -252,7 +252,7 @@ def test_where_training_began_matters_to_no_claim_about_the_one_minimum():
     peers = two_peers()
     data = PeerData.from_tensors(peers, test=peers[0], num_classes=2)
     model = FlatModel.from_module(nn.Linear(3, 2), "cross-entropy", l2=0.01)
-    run = simulate("ring", data, model, SimulationConfig(rounds=20))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=20))
     request = ForgetRequest.samples(peer=1, indices=[0])
     assert model.condition.state == "unknown"
     assert unlearn(run, request, "newton-fisher").certificate.status == "certified"
@@ -266,7 +266,7 @@ def test_random_networks_are_random_where_training_began_with_a_trained_one():
     trained_before = nn.Linear(3, 2)
     nn.init.constant_(trained_before.weight, 100.0)
     model = FlatModel.from_module(trained_before, "cross-entropy")
-    run = simulate("ring", data, model, SimulationConfig(rounds=1))
+    run = simulate("ring", data, model, SimulationConfig.plain(rounds=1))
     task = local_task(run, ForgetRequest.samples(peer=1, indices=[0]))
     assert untrained_params(task, run.rng.child("other")).abs().max() < 1
     assert task.fresh(run.rng).abs().max() == 100

@@ -33,7 +33,7 @@ HEAD = NewtonFisher(residual_cap=0.01)
 
 
 def trained(data):
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=5, local=LocalSteps(batch_size=5), evaluate_every=0, dtype="float64"
     )
     return simulate("ring", data, "logistic", config)
@@ -115,7 +115,7 @@ def test_no_claim_is_silent_about_the_extractor(how, saw, status):
     private = how == "dp-gossip"
     trainer = DpGossip(noise_multiplier=20.0) if private else DSgd(form="cta")
     size = LocalSteps().batch_size if private else None
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=3,
         trainer=trainer,
         local=LocalSteps(batch_size=size, learning_rate=0.01),

@@ -84,7 +84,7 @@ def test_a_file_asks_for_the_same_training_and_its_own_keys_win():
     own = {"converge": True, "rounds": 50, "local": {"optimizer": "adam", "epochs": 1}}
     config = read_experiment({"model": {"use": "mlp"}, "training": own}).training
     assert (config.local.optimizer, config.local.lr_steps[0]) == ("adam", (20, 0.5))
-    assert read_experiment({"training": {"converge": False}}) == read_experiment({})
+    assert read_experiment({"training": {"converge": True}}) == read_experiment({})
     with pytest.raises(ConfigError, match="converge: must be true or false, got 1"):
         read_experiment({"training": {"converge": 1}})
 

@@ -46,7 +46,7 @@ DATA = PeerData.from_tensors(
     list(zip(X[:180].split(60), Y[:180].split(60), strict=True)),
     test=(X[180:], Y[180:]),
 )
-CPU = SimulationConfig(rounds=2, dtype="float64")
+CPU = SimulationConfig.plain(rounds=2, dtype="float64")
 GPU = replace(CPU, device="cuda")
 REQUEST = ForgetRequest.samples(peer=1, fraction=0.5)
 LIRA = ["lira", "u-lira"]

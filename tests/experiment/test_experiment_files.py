@@ -52,6 +52,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 [training]
+converge = false
 rounds = 5
 [training.local]
 learning_rate = 0.1
@@ -432,7 +433,10 @@ def test_what_no_training_can_mend_is_refused_before_it(
     models = [{"use": "markov-churn", "p_leave": 0.1, "p_return": 0.5}]
     experiment = read_experiment(
         {
-            "training": {"faults": {"models": models if faults else []}},
+            "training": {
+                "converge": False,
+                "faults": {"models": models if faults else []},
+            },
             "forget": [{"peer": 1, **forget}],
             "unlearning": [{"use": protocol}],
         }

@@ -25,6 +25,7 @@ n = 4
 use = "gaussian-classes"
 per_class = 20
 [training]
+converge = false
 rounds = 2
 [training.local]
 learning_rate = 0.1

@@ -192,6 +192,8 @@ def small(experiment):
 
 def check(tables, folder):
     """Carry out what can be carried out; return what became of it."""
+    if isinstance(training := tables.get("training", {}), dict):  # read without data
+        tables = tables | {"training": {"converge": False, **training}}
     try:
         experiment = read_experiment(tables)
     except ConfigError:

@@ -45,7 +45,7 @@ from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 REQUEST = ForgetRequest.samples(1, [0, 3, 4])
-CONFIG = SimulationConfig(rounds=4, local=LocalSteps(steps=2, batch_size=4))
+CONFIG = SimulationConfig.plain(rounds=4, local=LocalSteps(steps=2, batch_size=4))
 
 
 def network():
@@ -95,7 +95,7 @@ def test_every_trainer_moves_the_statistics_towards_those_of_the_data(name):
     except DflUnlearnError:
         pytest.skip("it has no default settings")
     local = LocalSteps(batch_size=6, learning_rate=1e-6, weight_decay=1e5)
-    config = SimulationConfig(rounds=60, trainer=trainer, local=local)
+    config = SimulationConfig.plain(rounds=60, trainer=trainer, local=local)
     module = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
     run = simulate("complete", data(), module, config)
     # The decay shrinks the parameters a hundredfold, but must spare the statistics.
@@ -209,13 +209,13 @@ def test_a_local_method_trains_the_statistics_and_does_not_decay_them():
     "use",
     [
         lambda m: simulate(
-            "ring", data(), m, SimulationConfig(rounds=1, trainer=DpGossip())
+            "ring", data(), m, SimulationConfig.plain(rounds=1, trainer=DpGossip())
         ),
         lambda m: simulate(
             "ring",
             data(),
             m,
-            SimulationConfig(rounds=1, local=LocalSteps(clip_norm=1.0)),
+            SimulationConfig.plain(rounds=1, local=LocalSteps(clip_norm=1.0)),
         ),
         lambda m: influence(simulate("ring", data(), m, CONFIG), 1, mode="exact"),
         lambda m: unlearn(
@@ -274,7 +274,7 @@ def test_torchvisions_resnet18_trains_resumes_and_forgets(tmp_path):
     except MissingDataError as error:
         pytest.skip(str(error))
     local = LocalSteps(steps=4, learning_rate=0.02, momentum=0.9)
-    config = SimulationConfig(rounds=12, local=local, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=12, local=local, evaluate_every=0)
     run = simulate("ring", images, module, config)
     assert run.history.accuracy[-1].mean() > 0.2
     simulate("ring", images, module, replace(config, rounds=3), folder=tmp_path)

@@ -23,7 +23,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 
-CONFIG = SimulationConfig(rounds=2, dtype="float64")
+CONFIG = SimulationConfig.plain(rounds=2, dtype="float64")
 REQUEST = ForgetRequest.samples(1, [0, 2])
 
 
@@ -86,7 +86,9 @@ def test_a_sparse_embedding_is_returned_as_it_was_given():
     parts = [(torch.randint(9, (6, 3)), torch.arange(6) % 2) for _ in range(3)]
     data = PeerData.from_tensors(parts[:2], test=parts[2])
     local = LocalSteps(optimizer="sparseadam")
-    run = simulate("complete", data, module, SimulationConfig(rounds=1, local=local))
+    run = simulate(
+        "complete", data, module, SimulationConfig.plain(rounds=1, local=local)
+    )
     assert run.module(0)[0].sparse
     assert not run.module(0)[0].weight.equal(module[0].weight)
 

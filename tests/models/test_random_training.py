@@ -56,7 +56,10 @@ def trained(module, loss="cross-entropy", *, data=DATA, local=None, **settings):
     model = dfl.FlatModel.from_module(module, loss, saw="no_data")
     local = local or dfl.LocalSteps(batch_size=8)
     return dfl.simulate(
-        "path", data, model, dfl.SimulationConfig(rounds=3, local=local, **settings)
+        "path",
+        data,
+        model,
+        dfl.SimulationConfig.plain(rounds=3, local=local, **settings),
     )
 
 

@@ -59,7 +59,7 @@ INDEPENDENT = NoisyFineTune(
 
 def small_run(seed, momentum=0.0):
     """4 peers with 6 rows of 3 features each, trained with a record."""
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6,
         local=LocalSteps(batch_size=3, learning_rate=0.02, momentum=momentum),
         dtype="float64",

@@ -51,6 +51,15 @@ def test_the_same_call_returns_the_stored_results(release, name):
     assert contents(folder) == before
 
 
+@pytest.mark.parametrize("release", [1, 9])
+def test_a_call_may_state_the_training_that_was_the_default(release):
+    unpack(release)
+    same = sweep_of(release, "protocols")
+    training = {**same.base["training"], "converge": False}
+    stated = replace(same, base={**same.base, "training": training})
+    assert run_sweep(stated, "sweeps/protocols").rows
+
+
 @pytest.mark.parametrize("release", [1, 5, 9])
 def test_any_other_call_is_refused_and_changes_nothing(release):
     unpack(release)

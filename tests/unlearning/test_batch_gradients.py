@@ -31,7 +31,7 @@ from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import Adam
 
 REQUEST = ForgetRequest.whole_peer(1)
-CONFIG = SimulationConfig(rounds=2)
+CONFIG = SimulationConfig.plain(rounds=2)
 
 
 def images():

@@ -18,7 +18,7 @@ from dfl_unlearn.engine.messages.log import MessageLog
 from dfl_unlearn.unlearning.cost import Cost, add_communication_cost
 
 DATA = blobs([8, 6, 7, 9])
-CONFIG = SimulationConfig(rounds=4)
+CONFIG = SimulationConfig.plain(rounds=4)
 SAMPLES = ForgetRequest.samples(peer=1, indices=[0, 3])
 PEER = ForgetRequest.whole_peer(2)
 

@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.train_from_linearized import train_ordinary
 
 pytestmark = pytest.mark.long
-SHORT = SimulationConfig(rounds=3, evaluate_every=0)
+SHORT = SimulationConfig.plain(rounds=3, evaluate_every=0)
 
 
 @pytest.fixture(scope="module")

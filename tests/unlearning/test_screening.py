@@ -37,7 +37,7 @@ MORE = ForgetRequest.samples(peer=1, indices=[5])
 
 @pytest.fixture(scope="module")
 def run():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=30,
         local=LocalSteps(batch_size=5),
         evaluate_every=0,

@@ -2,11 +2,13 @@
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import ConfigMismatchError
+from dfl_unlearn.experiment.config_files import with_converge_default
 from dfl_unlearn.experiment.sweeps.case_input_digests import (
     input_digests,
     inputs_of,
@@ -66,11 +68,15 @@ def repeated_cases(sweep: Sweep, root: Path, *, retry_failed: bool) -> Sequence[
     if [x.seed for x in cases] != [entry["seed"] for entry in stored["cases"]]:
         refuse_to_extend(root, "take other cases")
     base = "given" if "given" in stored else "base"
+    bases = [stated[base]]
+    if base == "base":  # it was completed, maybe without the default training
+        plain = replace(sweep, base=with_converge_default(sweep.tables, False))
+        bases.append(serialize_plan(plain, cases, digests)[base])
     for new, old in zip(stated["cases"], stored["cases"], strict=True):
         with reraise_as_corruption(root / PLAN):
             then = case_tables(stored[base], old["point"], old["seed"])
-        now = case_tables(stated[base], new["point"], new["seed"])
-        if not is_same_call(now, then, stored["algorithms"]):
+        calls = (case_tables(each, new["point"], new["seed"]) for each in bases)
+        if not any(is_same_call(now, then, stored["algorithms"]) for now in calls):
             refuse_to_extend(root, "take other settings")
         if new.get("inputs") != old.get("inputs"):
             refuse_to_extend(root, "take objects or code with other digests")

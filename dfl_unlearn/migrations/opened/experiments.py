@@ -69,8 +69,10 @@ def is_same_call(stated: Table, stored: Table, release: int) -> bool:
     given by its name has the defaults of its preset.
     """
     for by_name in (True, False):
-        now = _settings(stated, partial(_defaults_now, by_name=by_name))
-        then = _settings(stored, partial(_defaults_then, release, by_name=by_name))
+        now = _settings(stated, partial(_defaults_now, by_name=by_name), True)
+        then = _settings(
+            stored, partial(_defaults_then, release, by_name=by_name), False
+        )
         absent = None, True
         pairs = ((now.get(key, absent), then.get(key, absent)) for key in now | then)
         if all(
@@ -81,8 +83,13 @@ def is_same_call(stated: Table, stored: Table, release: int) -> bool:
     return False
 
 
-def _settings(tables: Table, defaults: Defaults) -> dict[str, tuple[Any, bool]]:
-    """Return each innermost setting by its path, and whether it is at its default."""
+def _settings(
+    tables: Table, defaults: Defaults, converges: bool
+) -> dict[str, tuple[Any, bool]]:
+    """Return each innermost setting by its path, and whether it is at its default.
+
+    ``converges`` is the default of ``training.converge``, which was false up to 0.8.0.
+    """
 
     def walk(value: Any, path: str, key: str, default: Any) -> Iterator[Any]:
         if isinstance(value, list) and any(isinstance(x, dict) for x in value):
@@ -93,11 +100,12 @@ def _settings(tables: Table, defaults: Defaults) -> dict[str, tuple[Any, bool]]:
             for name, item in (known | value).items():
                 yield from walk(item, f"{path}.{name}", name, known.get(name))
         elif key == "converge":  # "keywords" was true up to 0.7.0
-            yield path, (bool(value), False)
+            yield path, (bool(value), bool(value) == converges)
         elif path != ".evaluation.optional":  # a benchmark's standard metrics
             yield path, (value, value == default)
 
     kept = {key: value for key, value in tables.items() if key not in _NO_RESULT}
+    kept["training"] = {"converge": converges, **kept.get("training", {})}
     return dict(walk(kept, "", "", None))
 
 

@@ -27,7 +27,7 @@ def model_of(rate=0.5):
 
 
 def trained(rate=0.5, execution=None, **fields):
-    config = SimulationConfig(rounds=3, block_peers=2, **fields)
+    config = SimulationConfig.plain(rounds=3, block_peers=2, **fields)
     return simulate("ring", blobs(SIZES), model_of(rate), config, execution=execution)
 
 
@@ -75,7 +75,7 @@ def stepped(function, kernel, **fields):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         model = FlatModel.from_module(Calling(function), "cross-entropy")
-    config = SimulationConfig(rounds=3, kernel=kernel, dtype="float64", **fields)
+    config = SimulationConfig.plain(rounds=3, kernel=kernel, dtype="float64", **fields)
     return simulate("ring", blobs(SIZES), model, config).state.params
 
 
@@ -108,7 +108,7 @@ def test_other_draws_stay_with_the_loop(function):
     with pytest.raises(UnsupportedModelError, match=r"got 'vmap'.*use auto"):
         stepped(function, "vmap")
     model = FlatModel.from_module(Calling(function), "cross-entropy")
-    large = SimulationConfig(rounds=1, local=LocalSteps(steps=8, batch_size=4))
+    large = SimulationConfig.plain(rounds=1, local=LocalSteps(steps=8, batch_size=4))
     run = simulate("ring", blobs([9] * 8), model, large)
     assert run.info["arithmetic"]["kernel"] == "loop"
 

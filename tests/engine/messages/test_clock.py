@@ -50,7 +50,7 @@ W, L = 2.0, 0.5  # 20 samples, all rows of a peer
 
 def training(topology, clock=CLOCK, trainer=None, sizes=None, ahead=0, **fields):
     data = blobs(sizes or [20] * topology.n)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         trainer=trainer or DSgd(),
         local=LocalSteps(batch_size=None),
         clock=clock,
@@ -229,11 +229,11 @@ def test_unlike_peers_have_the_stated_spread_and_keep_it_in_any_network():
 
 def test_work_is_that_of_the_steps_and_of_the_expected_private_batch():
     data = blobs([20, 7])
-    steps = SimulationConfig(local=LocalSteps(steps=3, batch_size=5))
+    steps = SimulationConfig.plain(local=LocalSteps(steps=3, batch_size=5))
     np.testing.assert_allclose(
         sample_gradients_per_round(data, steps), [15.0, 3 * 7 / 2]
     )
-    private = SimulationConfig(trainer=trainers.build("dp-gossip", rate=0.25))
+    private = SimulationConfig.plain(trainer=trainers.build("dp-gossip", rate=0.25))
     np.testing.assert_allclose(sample_gradients_per_round(data, private), [5.0, 1.75])
     gone = data.without(ForgetRequest.whole_peer(1).resolve(data))
     np.testing.assert_allclose(sample_gradients_per_round(gone, steps), [15.0, 0.0])
@@ -322,7 +322,7 @@ def test_work_that_no_step_is_told_of_is_the_requesters_and_comes_first():
     np.testing.assert_allclose(idle, way, rtol=1e-12)
 
 
-RUN = SimulationConfig(rounds=6, evaluate_every=2, local=LocalSteps(batch_size=5))
+RUN = SimulationConfig.plain(rounds=6, evaluate_every=2, local=LocalSteps(batch_size=5))
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 
 
@@ -434,7 +434,7 @@ def test_a_run_that_goes_on_keeps_its_clock(run, tmp_path):
 
 @pytest.mark.parametrize("protocol", ["retrain", "fine-tune"])
 def test_messages_of_more_training_carry_all_that_the_trainer_mixes(protocol):
-    config = SimulationConfig(rounds=3, trainer=GradientTracking())
+    config = SimulationConfig.plain(rounds=3, trainer=GradientTracking())
     tracked = simulate("ring", blobs([12, 7, 9, 10]), "logistic", config)
     outcome = unlearn(tracked, REQUEST, protocol)
     sizes = {message.nbytes for message in outcome.messages}

@@ -46,7 +46,7 @@ STEP = 0.1
 
 
 def settings(trainer, *, rounds=4, dtype="float64", local=None, **fields):
-    return SimulationConfig(
+    return SimulationConfig.plain(
         rounds=rounds,
         seed=11,
         trainer=trainer,
@@ -367,12 +367,12 @@ def test_a_stored_run_keeps_trainer_and_charge(tmp_path):
 )
 def test_settings_that_break_the_step_are_refused(local, match):
     with pytest.raises(InvalidArgumentError, match=match):
-        SimulationConfig(trainer=DpGossip(), local=local)
+        SimulationConfig.plain(trainer=DpGossip(), local=local)
 
 
 def test_weights_by_size_are_refused():
     with pytest.raises(InvalidArgumentError, match=r"peer_weighting.*'size'"):
-        SimulationConfig(trainer=DpGossip(), peer_weighting="size")
+        SimulationConfig.plain(trainer=DpGossip(), peer_weighting="size")
 
 
 @pytest.mark.parametrize(

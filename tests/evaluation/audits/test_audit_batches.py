@@ -37,7 +37,9 @@ TREES = [RngTree(f"replica/{k}") for k in range(5)]
 @cache
 def trained(dtype="float64"):
     """Peers with fewer and with more samples than a step uses."""
-    config = SimulationConfig(rounds=3, local=LocalSteps(batch_size=2), dtype=dtype)
+    config = SimulationConfig.plain(
+        rounds=3, local=LocalSteps(batch_size=2), dtype=dtype
+    )
     return simulate("ring", blobs([12, 7, 5, 20]), "logistic", config)
 
 
@@ -75,7 +77,7 @@ def test_replicas_with_laps_and_with_random_walks_share_a_block():
         "star",
         blobs([5, 7] * 11),
         "logistic",
-        SimulationConfig(rounds=3, dtype="float64"),
+        SimulationConfig.plain(rounds=3, dtype="float64"),
     )
     setting = AuditSetting.of(run, run.resolved(SOME))
     tree_by_laps = {}
@@ -138,7 +140,7 @@ def test_an_audit_walks_alone_twice_and_trains_once_for_two_protocols():
 
 
 def test_replicas_are_reused_only_for_the_same_run_seeds_and_samples():
-    run = simulate("ring", blobs([6] * 3), "logistic", SimulationConfig(rounds=2))
+    run = simulate("ring", blobs([6] * 3), "logistic", SimulationConfig.plain(rounds=2))
 
     def check(run, trees):
         params = replica_cache.trained_replicas(run, trees, None)

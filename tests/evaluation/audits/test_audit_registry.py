@@ -93,7 +93,7 @@ def one_informative_sample(features):
     data = PeerData.from_tensors(parts, test=parts[0])
     model = zoo.build("linear", input_shape=(features,), l2=1.0, bias=False)
     local = LocalSteps(batch_size=None, learning_rate=0.5)
-    config = SimulationConfig(rounds=20, local=local, dtype="float64")
+    config = SimulationConfig.plain(rounds=20, local=local, dtype="float64")
     return simulate("complete", data, model, config)
 
 

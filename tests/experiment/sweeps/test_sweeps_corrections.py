@@ -116,7 +116,7 @@ def test_a_correction_is_not_used_for_other_inputs(tmp_path, solves):
         {"forget": [request | {"request_id": "other"}]},
         {"data": {"use": "gaussian-classes", "seed": 1}},
         {"model": {"use": "logistic", "l2": 0.5}},
-        {"training": {"rounds": 4}},
+        {"training": {"converge": False, "rounds": 4}},
         {"topology": {"use": "star", "n": 4}},
     ]
     for k, base in enumerate(bases):

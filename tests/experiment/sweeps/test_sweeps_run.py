@@ -82,7 +82,13 @@ def test_every_case_is_a_run_folder_that_ends_with_case_json(clean):
     for case in view.cases:
         told = json.loads((case.folder / "case.json").read_text())
         notes = {"notes", "note_details"}
-        assert told.keys() - notes == {"format", "digest", "seconds", "refused"}
+        assert told.keys() - notes == {
+            "format",
+            "digest",
+            "start",
+            "seconds",
+            "refused",
+        }
         assert told["digest"] == load_run(case.folder).digest
         assert told["refused"] == []
         assert not (case.folder / "report.html").exists()

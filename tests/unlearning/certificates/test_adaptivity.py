@@ -31,7 +31,7 @@ CHOSEN = ForgetRequest.samples(peer=1, indices=[3], adaptive=True)
 
 @pytest.fixture(scope="module")
 def plain():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=6,
         local=LocalSteps(batch_size=5),
         evaluate_every=0,
@@ -42,7 +42,7 @@ def plain():
 
 @pytest.fixture(scope="module")
 def private():
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=20,
         trainer=DpGossip(noise_multiplier=2.0, rate=0.1),
         evaluate_every=0,

@@ -34,7 +34,7 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
 )
 REQUEST = ForgetRequest.samples(peer=2, indices=[0, 4, 5])
@@ -182,7 +182,7 @@ FROM_ONE_MORE = ForgetRequest.samples(peer=1, indices=[1])
 def exact_run():
     """A run in float64, whose released models are the released numbers."""
     local = LocalSteps(batch_size=5, learning_rate=0.03)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=100, local=local, evaluate_every=0, dtype="float64"
     )
     return simulate("ring", EXACT, MODEL, config)

@@ -22,7 +22,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import (
 @pytest.fixture(scope="module")
 def run():
     local = LocalSteps(momentum=0.9, batch_size=4, lr_schedule="cosine")
-    config = SimulationConfig(rounds=4, local=local, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=4, local=local, evaluate_every=0)
     return simulate("ring", trained("usual").data, mlp((4,), 3, hidden=(300,)), config)
 
 

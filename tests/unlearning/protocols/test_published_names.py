@@ -86,7 +86,7 @@ def test_files_commands_and_folders_use_the_names(tmp_path):
         "topology": {"use": "ring", "n": 4},
         "data": {"use": "gaussian-classes"},
         "model": {"use": "logistic"},
-        "training": {"rounds": 4},
+        "training": {"converge": False, "rounds": 4},
         "forget": [{"kind": "peer", "peer": 1}],
         "unlearning": [{"use": "wu2026", "epsilon": 0.5}, {"use": "own-models"}],
     }

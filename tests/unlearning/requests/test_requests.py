@@ -31,7 +31,7 @@ from dfl_unlearn.unlearning.storage.outcomes import (
 from dfl_unlearn.unlearning.support import support_of
 
 DATA = blobs([12, 7, 9, 10])
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=6,
     local=LocalSteps(batch_size=5),
     evaluate_every=0,

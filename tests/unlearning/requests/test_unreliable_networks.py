@@ -45,7 +45,9 @@ def dataset(negated=()):
 def config_of(models, patience=200, **options):
     faults = FaultPlan(models=models, patience=patience)
     local = dfl.LocalSteps(batch_size=4, learning_rate=0.3)
-    return dfl.SimulationConfig(**{"rounds": 12} | options, local=local, faults=faults)
+    return dfl.SimulationConfig.plain(
+        **{"rounds": 12} | options, local=local, faults=faults
+    )
 
 
 @cache
@@ -135,7 +137,7 @@ def test_a_protocol_of_a_user_is_only_delayed_unless_it_adds_noise(monkeypatch):
 def test_a_peer_that_the_log_shows_offline_does_not_train(private):
     options = {"trainer": dfl.DpGossip(noise_multiplier=1.0)} if private else {}
     faults = FaultPlan(models=(dfl.MarkovChurn(p_leave=0.4, p_return=0.4),))
-    config = dfl.SimulationConfig(rounds=7, faults=faults, **options)
+    config = dfl.SimulationConfig.plain(rounds=7, faults=faults, **options)
     run = dfl.simulate(GRAPH, dataset(), "logistic", config)
     outcome = unlearn(run, SOME, dfl.FineTune(rounds=1))
     up = run.faults().at(outcome.progress.end - 1).up
@@ -155,7 +157,7 @@ NEW_DRAWS = {
 
 def under_churn(options, folder=None):
     faults = FaultPlan(models=(dfl.MarkovChurn(p_leave=0.4, p_return=0.4),))
-    config = dfl.SimulationConfig(rounds=7, faults=faults, **options)
+    config = dfl.SimulationConfig.plain(rounds=7, faults=faults, **options)
     data = dfl.PeerData.load("gaussian-classes", 5, "dirichlet", alpha=1.0)
     return dfl.simulate(GRAPH, data, "logistic", config, folder=folder)
 
@@ -309,7 +311,7 @@ def test_padding_has_only_headers():
 @pytest.mark.parametrize("name", ["newton-fisher", "retrain"])
 def test_broadcasts_follow_the_arcs(name):
     faults = FaultPlan(models=(MessageLoss(p=0.1),), weight_policy="push_sum")
-    config = dfl.SimulationConfig(rounds=5, trainer=dfl.PushSum(), faults=faults)
+    config = dfl.SimulationConfig.plain(rounds=5, trainer=dfl.PushSum(), faults=faults)
     graph = nx.cycle_graph(5, create_using=nx.DiGraph)
     run = dfl.simulate(graph, dataset(), "logistic", config)
     assert_respects_the_network(unlearn(run, SOME, name))
@@ -318,7 +320,7 @@ def test_broadcasts_follow_the_arcs(name):
 @pytest.mark.long
 def test_with_a_schedule_own_messages_give_a_lower_bound_that_is_never_best():
     schedule = dfl.RandomMatching()
-    configs = [dfl.SimulationConfig(rounds=n, schedule=schedule) for n in (4, 6)]
+    configs = [dfl.SimulationConfig.plain(rounds=n, schedule=schedule) for n in (4, 6)]
     tried = ["newton-fisher", dfl.FineTune(rounds=300), dfl.FineTune(rounds=400)]
     result = dfl.benchmark(
         GRAPH, dataset(), request=SOME, protocols=tried, config=configs

@@ -143,7 +143,7 @@ def network(topology="ring", sizes=SIZES, dtype="float64", **fields):
         topology,
         blobs(sizes, dtype=np.float64 if dtype == "float64" else np.float32),
         models.build("mlp", input_shape=(6,), num_classes=3, hidden=(5,)),
-        SimulationConfig(
+        SimulationConfig.plain(
             rounds=6,
             local=LocalSteps(batch_size=10, learning_rate=0.3),
             evaluate_every=0,
@@ -208,7 +208,7 @@ def test_a_delta_by_the_resolvent_is_largest_at_the_requester():
         "ring",
         blobs(SIZES, dtype=np.float64),
         "logistic",
-        SimulationConfig(rounds=6, evaluate_every=0, dtype="float64"),
+        SimulationConfig.plain(rounds=6, evaluate_every=0, dtype="float64"),
     )
     protocol = AtPeer(method=TUNE, reentry="delta", influence_weights="resolvent")
     outcome = unlearn(run, REQUEST, protocol)
@@ -361,7 +361,7 @@ def test_an_owner_without_rows_left_is_named_with_the_way_out():
         for i, part in enumerate(parts)
     ]
     data = PeerData.from_tensors(pairs, test=pairs[0], num_classes=3)
-    config = SimulationConfig(rounds=2, evaluate_every=0, dtype="float64")
+    config = SimulationConfig.plain(rounds=2, evaluate_every=0, dtype="float64")
     run = simulate("ring", data, "mlp", config)
     with pytest.raises(MissingInputError, match=r"retain_inputs.*peer 1.*gradient"):
         unlearn(run, ForgetRequest.class_(1), AtPeer(method=TUNE))

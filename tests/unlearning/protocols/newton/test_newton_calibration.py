@@ -17,7 +17,7 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=100,
     local=LocalSteps(batch_size=5, learning_rate=0.03),
     evaluate_every=0,

@@ -29,7 +29,9 @@ from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModel
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
-CONFIG = SimulationConfig(rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0)
+CONFIG = SimulationConfig.plain(
+    rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0
+)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 TREE = 2 * (5 - 1)  # messages of one sum over all peers
 
@@ -138,7 +140,7 @@ def test_factors_of_convolutions_correct_a_small_network_and_norms_are_refused()
         for _ in range(3)
     ]
     data = PeerData.from_tensors(images, test=images[0], num_classes=2)
-    config = SimulationConfig(rounds=2, evaluate_every=0)
+    config = SimulationConfig.plain(rounds=2, evaluate_every=0)
     fields = {"channels": (2, 3), "l2": 0.01}
     model = models.build("small-cnn", input_shape=(8, 8), num_classes=2, **fields)
     run = simulate("path", data, model, config)
@@ -218,7 +220,9 @@ def refused(run, error, message, **fields):
 
 def run_of(module, data=DATA):
     model = FlatModel.from_module(module, "cross-entropy", l2=0.1, start="fresh")
-    return simulate("ring", data, model, SimulationConfig(rounds=1, evaluate_every=0))
+    return simulate(
+        "ring", data, model, SimulationConfig.plain(rounds=1, evaluate_every=0)
+    )
 
 
 def test_layers_that_do_not_fit_are_refused_before_any_work(monkeypatch):

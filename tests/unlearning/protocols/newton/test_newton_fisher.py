@@ -45,7 +45,9 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
-CONFIG = SimulationConfig(rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0)
+CONFIG = SimulationConfig.plain(
+    rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0
+)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 BARE = NewtonFisher(recovery_rounds=0)
 

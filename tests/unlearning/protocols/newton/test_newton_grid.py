@@ -63,7 +63,7 @@ def run_of(kind):
     }
     name, options = build[kind]
     model = models.build(name, input_shape=(4,), num_classes=3, **options)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=20,
         trainer=DSgd(form="cta"),
         local=LocalSteps(batch_size=None, learning_rate=0.1),

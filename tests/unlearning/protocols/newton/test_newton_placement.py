@@ -49,7 +49,7 @@ CORRECTION = NewtonFisher(
 @pytest.fixture(scope="module")
 def trained():
     local = LocalSteps(batch_size=5, learning_rate=0.03)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=100, local=local, evaluate_every=0, dtype="float64"
     )
     return simulate("ring", DATA, "logistic", config)

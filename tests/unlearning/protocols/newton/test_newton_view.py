@@ -44,7 +44,7 @@ MODEL = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.1)
 @pytest.fixture(scope="module")
 def trained():
     local = LocalSteps(batch_size=5, learning_rate=0.03)
-    config = SimulationConfig(
+    config = SimulationConfig.plain(
         rounds=100, local=local, evaluate_every=0, dtype="float64"
     )
     return simulate("ring", DATA, MODEL, config)
@@ -209,7 +209,7 @@ def test_the_token_walk_is_watched_too(run):
 
 def test_networks_are_pointed_to_final_models():
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(4,), l2=0.01)
-    deep = simulate("ring", DATA, model, SimulationConfig(rounds=2))
+    deep = simulate("ring", DATA, model, SimulationConfig.plain(rounds=2))
     for protocol in (VIEW, ZERO):
         with pytest.raises(UnsupportedRequestError, match="'joint' or 'release'"):
             unlearn(deep, REQUEST, protocol)
@@ -284,7 +284,7 @@ def test_the_bound_before_says_what_l_comes_from(run):
 
 def test_who_saw_the_sums_of_one_request_is_not_covered_by_the_next():
     data = PeerData.load("gaussian-classes", peers=12)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=2))
     protocol = NewtonFisher(scope="view_joint")
     first = unlearn(run, ForgetRequest.samples(0, [0]), protocol)
     second = unlearn(first.as_run(), ForgetRequest.samples(0, [1]), protocol)

@@ -33,12 +33,12 @@ REQUEST = ForgetRequest.whole_peer(1)
 
 @cache
 def trained(model="logistic"):
-    return simulate("ring", blobs([64] * 4), model, SimulationConfig(rounds=20))
+    return simulate("ring", blobs([64] * 4), model, SimulationConfig.plain(rounds=20))
 
 
 def planned(network, data, model, rounds):
     """A run that cost so many rounds; the walk keeps nothing of them anyway."""
-    run = simulate(network, data, model, SimulationConfig(rounds=1))
+    run = simulate(network, data, model, SimulationConfig.plain(rounds=1))
     return replace(run, config=replace(run.config, rounds=rounds))
 
 
@@ -92,7 +92,7 @@ def test_weights_of_a_model_that_was_trained_elsewhere_are_no_start():
 
 @pytest.mark.parametrize("rounds", [100, 1000, 100_000])
 def test_a_walk_reads_between_a_tenth_and_a_third_of_retraining(rounds):
-    run = replace(trained(), config=SimulationConfig(rounds=rounds))
+    run = replace(trained(), config=SimulationConfig.plain(rounds=rounds))
     pace = WalkSchedule.of(RrDu(), run, REQUEST)
     assert 0.099 <= pace.hops * pace.rows / (rounds * 3 * 32) <= 1 / 3
 
@@ -168,7 +168,9 @@ WEIGHTED = nn.CrossEntropyLoss(WEIGHTS)
 
 def status_with(loss, saw, **fields):
     model = FlatModel.from_module(nn.Linear(6, 3), loss, start="fresh", saw=saw)
-    run = simulate("ring", blobs([12, 7, 5, 20]), model, SimulationConfig(rounds=2))
+    run = simulate(
+        "ring", blobs([12, 7, 5, 20]), model, SimulationConfig.plain(rounds=2)
+    )
     request = ForgetRequest.samples(1, [0, 2])
     return unlearn(run, request, RrDu(hops=9, **fields)).certificate.status
 

@@ -39,7 +39,7 @@ DEFAULT = RrDu()
 def trained(network, peers, *faults, model="logistic"):
     data = blobs([4 + peer % 5 for peer in range(peers)])
     plan = FaultPlan(models=faults, patience=100)
-    config = SimulationConfig(rounds=2, evaluate_every=0, faults=plan)
+    config = SimulationConfig.plain(rounds=2, evaluate_every=0, faults=plan)
     return simulate(network, data, model, config)
 
 
@@ -134,7 +134,7 @@ def test_a_note_counts_the_missed_peers_and_its_remedy_works(protocol, tmp_path)
 def test_all_classes_are_learned_where_neighbours_hold_the_same(peers):
     order = PeerData.load("digits", 1).store.labels.argsort(stable=True)
     data = PeerData.load("digits", peers, "lists", lists=[*order.tensor_split(peers)])
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=30))
+    run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=30))
     outcome = unlearn(run, ForgetRequest.whole_peer(3), "rr-du")
     assert peer_scores(run.model, outcome.state.params[:1], data)[0] > 0.87
 

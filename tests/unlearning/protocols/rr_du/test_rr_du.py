@@ -32,7 +32,7 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
 
-CONFIG = SimulationConfig(
+CONFIG = SimulationConfig.plain(
     rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
 )
 REQUEST = ForgetRequest.samples(peer=2, indices=[0, 4, 5])
@@ -181,7 +181,7 @@ def test_weighted_steps_follow_the_networks_gradient_on_average(name):
     topology = load_topology(name, n=8)
     data = bounded([9, 12, 7, 10, 8, 11, 6, 13], dtype=np.float64)
     kept = data.without(ForgetRequest.samples(peer=1, indices=[0, 1]))
-    model = simulate(topology, data, "logistic", SimulationConfig(rounds=1)).model
+    model = simulate(topology, data, "logistic", SimulationConfig.plain(rounds=1)).model
     drawn = route(topology, hops=1)
     theta = torch.from_numpy(np.random.default_rng(0).normal(size=model.size))
     rate = drawn.law.copy()
