@@ -36,7 +36,6 @@ from dfl_unlearn.experiment import (
     to_config,
 )
 from dfl_unlearn.experiment.sweeps import Sweep
-from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
@@ -117,8 +116,8 @@ def test_a_run_folders_own_file_means_what_its_run_did(tmp_path, beside, meant):
 
 
 def test_an_experiment_of_a_later_format_is_refused():
-    with pytest.raises(ConfigError, match="format must be 1, got 7; read it with the"):
-        read_experiment({"format": 7})
+    with pytest.raises(ConfigError, match="format must be 10, got 11; read it with"):
+        read_experiment({"format": 11})
 
 
 def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
@@ -132,12 +131,9 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
         "disclose_m": False,
     }
     last = FineTune(rounds=10, learning_rate="last")
-    assert protocol_of(stored) == last
-    assert form_of(last) == stored
-    assert protocol_of(form_of(FineTune())) == FineTune()
     forget = [{"kind": "peer", "peer": 1}]
-    then = read_stored({"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]})
-    assert then.unlearning == (last, FineTune())  # the second was added by a user
+    then = read_stored({"format": 1, "forget": forget, "unlearning": [stored]})
+    assert then.unlearning == (last,)
     assert read_experiment(to_config(then)) == then
 
 
@@ -307,7 +303,7 @@ def test_every_stored_file_has_the_number_of_its_format(project):
         if file.suffix == ".json":
             assert json.loads(file.read_text())["format"] >= 1
         elif file.suffix == ".toml":
-            assert "format = 1" in file.read_text().splitlines()
+            assert "format = 10" in file.read_text().splitlines()
         elif file.is_file():
             assert any(map(file.match, manifest["formats"])), file
     assert {"networkx", "scipy"} <= manifest["versions"].keys()

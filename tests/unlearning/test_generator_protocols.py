@@ -124,7 +124,7 @@ def test_a_target_that_is_forgotten_earlier_is_skipped():
 def test_a_target_that_is_forgotten_later_is_drawn_for_no_class():
     run = dfl.unlearn(drawing_run(), REQUEST, STEERING).as_run()
     outcome = dfl.unlearn(run, dfl.ForgetRequest.class_(2), STEERING)
-    assert outcome.chosen["method.earlier_classes"] == (1,)
+    assert outcome.chosen["method.absent_classes"] == (1,)
     assert drawn_rows(outcome) == [0, 3, 3, 3]
     # The metric also finds the class under the earlier label alone.
     params = run.state.params.clone()

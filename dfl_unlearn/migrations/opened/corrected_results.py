@@ -75,7 +75,7 @@ class StoredResult:
     def is_private(self) -> bool:
         """Whether a request met a private run."""
         attempt = self.trial.attempt
-        return attempt is not None and attempt.earlier_epsilon is not None
+        return attempt is not None and attempt.epsilon_before is not None
 
     @property
     def faults(self) -> set[str]:

@@ -132,7 +132,7 @@ def _notes_on_delta(rows: Sequence[Row]) -> Iterator[Note]:
     is_private = False
     for row in (row for row in rows if row.world == "after"):
         for attempt in row.attempts:
-            is_private |= attempt.earlier_epsilon is not None
+            is_private |= attempt.epsilon_before is not None
             if attempt.certificate and attempt.certificate.delta:
                 methods.setdefault(attempt.certificate.delta, {})[row.method] = None
     if not methods or ({*methods} == {PrivacyBudget.delta_max} and not is_private):

@@ -89,10 +89,8 @@ def test_a_folder_without_a_sweep_is_named(tmp_path):
 
 
 def test_another_format_is_refused(root):
-    change(root, format=4)
-    with pytest.raises(
-        UnsupportedFormatError, match="have the format 1, 2 or 3, got 4"
-    ):
+    change(root, format=11)
+    with pytest.raises(UnsupportedFormatError, match="have a format up to 10, got 11"):
         SweepView.open(root)
 
 

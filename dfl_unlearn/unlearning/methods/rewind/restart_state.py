@@ -88,7 +88,7 @@ def find_checkpoint(
         for step, params in known.items()
         if step <= wanted
     }
-    earlier = _checkpoint_from_earlier_request(task)
+    earlier = _checkpoint_of_last_request(task)
     if earlier is not None and earlier.step <= wanted:
         found.setdefault(earlier.step, earlier)
     if found:
@@ -127,7 +127,7 @@ def _stored_checkpoint(step: int, params: Tensor, how: str) -> RewindCheckpoint:
     )
 
 
-def _checkpoint_from_earlier_request(
+def _checkpoint_of_last_request(
     task: LocalTask[TensorBatch],
 ) -> RewindCheckpoint | None:
     """Return the checkpoint stored by an earlier request, if any."""
