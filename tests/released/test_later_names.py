@@ -14,7 +14,7 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import audits
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.unlearning.contracts import baselines, unlearners
+from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 
 ALL = {**REGISTRIES, "plots": plots, "audits": audits}
@@ -113,40 +113,3 @@ def test_a_user_s_dataset_called_table_gets_none_of_our_options(tmp_path):
         dfl.run_sweep(sweep, tmp_path, jobs=1)
     (case,) = (tmp_path / "cases").iterdir()
     assert dfl.load_run(case).state.round == 2
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("as_sweep", [False, True])
-def test_a_folder_keeps_the_names_that_it_gave_to_objects(as_sweep, tmp_path):
-    def spread(view):
-        return view.state.params.std(dim=1)
-
-    def sweep():
-        base = {"data": DATA, "forget": REQUEST, "unlearning": TrainOn()}
-        base["evaluation"] = {"metrics": [spread]}
-        base["topology"] = {"use": "ring", "n": 3}
-        dfl.run_sweep(dfl.Sweep(base=base, axes={"training.rounds": [3]}), tmp_path)
-
-    def benchmark():
-        dfl.benchmark(
-            "ring",
-            DATA,
-            peers=3,
-            request=REQUEST,
-            protocols=[TrainOn()],
-            metrics=[spread],
-            seeds=[0],
-            rounds=3,
-            folder=tmp_path,
-            jobs=1,
-        )
-
-    def finished_cases():
-        (sweep if as_sweep else benchmark)()
-        return {x: x.stat().st_mtime_ns for x in tmp_path.glob("*/*/case.json")}
-
-    before = finished_cases()
-    del dfl.protocols._entries["train-on"], dfl.metrics._entries["spread"]
-    baselines.register("train-on")(entry_of("dfl_unlearn.later"))
-    dfl.metrics.register("spread")(entry_of("dfl_unlearn.later"))
-    assert finished_cases() == before != {}

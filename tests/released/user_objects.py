@@ -10,8 +10,7 @@ from torch import nn
 
 import dfl_unlearn as dfl
 from dfl_unlearn.evaluation.metrics import measures
-from dfl_unlearn.graph.own import from_networkx
-from dfl_unlearn.graph.partition import GraphParts, peers_of
+from dfl_unlearn.graph import GraphParts, from_networkx, peers_of
 from dfl_unlearn.unlearning.contracts import unlearners
 
 STEPS = dfl.SimulationConfig(rounds=3, local=dfl.LocalSteps(learning_rate=0.25))
@@ -62,8 +61,7 @@ import torch
 from torch import nn
 
 import dfl_unlearn as dfl
-from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.partition import partition_graph, peers_of
+from dfl_unlearn.graph import load_graph, partition_graph, peers_of
 
 def built(name, shape=(4,), classes=3, **options):
     return dfl.zoo.build(name, input_shape=shape, num_classes=classes, **options)
@@ -100,7 +98,7 @@ DRAWN["linearized"] = dfl.linearized(DRAWN["smooth"], l2=0.5, seed=4)
 LANGUAGE = """
 import torch
 
-from dfl_unlearn.language.models import LanguageModel, LoraModel
+from dfl_unlearn.language import LanguageModel, LoraModel
 from dfl_unlearn.language.tiny import TinySpec, authors, untrained
 
 tiny = untrained(authors(2), TinySpec(width=8, layers=1))

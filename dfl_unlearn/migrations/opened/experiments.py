@@ -127,7 +127,7 @@ def _defaults_then(
         return defaults | {"tolerance": 0.001}
     if by_name and f"presets {name}" in stored:
         method = {"use": name, **stored.get(f"methods {name}", {})}
-        return _merged(defaults | {"method": method}, stored[f"presets {name}"])
+        return dict(_merged(defaults | {"method": method}, stored[f"presets {name}"]))
     return defaults
 
 
