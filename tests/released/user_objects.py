@@ -37,7 +37,8 @@ def metric(view):
 module = nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 2))
 nn.utils.vector_to_parameters(torch.arange(17.0) / 32, module.parameters())
 x, y = torch.arange(40.0).view(20, 2), torch.arange(20) % 2
-rows = pd.DataFrame({"x": range(60), "c": list("abc" * 20), "y": [0, 1] * 30})
+x_values = [k % 7 for k in range(60)]
+rows = pd.DataFrame({"x": x_values, "c": list("abc" * 20), "y": [0, 1] * 30})
 club = from_networkx(nx.relabel_nodes(nx.karate_club_graph(), str), "club")
 parts = GraphParts(graph=club, owner=torch.arange(34).numpy() // 12, peers=3)
 nodes, gnn = peers_of(parts, "sgc")

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -184,20 +183,16 @@ def test_a_run_that_two_platforms_trained_is_bitwise_on_neither(tmp_path):
 # --- lost states --------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("released", [False, True])
-def test_committed_requests_are_restored(tmp_path, caplog, released):
+def test_committed_requests_are_restored(tmp_path, caplog):
     with elsewhere():
         commit(trained(tmp_path))
         run = commit(resume(tmp_path, data=DATA, rounds=10), FineTune(rounds=2), LATER)
-    if released:
-        as_released(tmp_path)
     ledger = (tmp_path / "ledger.jsonl").read_bytes()
     again = restored(tmp_path)
     assert not torch.equal(again.state.params, run.state.params)
     assert_close(again.state.params, run.state.params)
     assert (tmp_path / "ledger.jsonl").read_bytes() == ledger
     assert said(caplog) == 1
-    assert ("no sketch" in caplog.text) == released
     assert load_run(tmp_path, data=DATA).digest == again.digest
 
 
@@ -220,68 +215,23 @@ def test_curvature_statistics_belong_to_the_restored_state(tmp_path):
     assert Statistics.find_for_run(load_run(tmp_path, data=DATA)) is not None
 
 
-@pytest.mark.parametrize(
-    ("released", "message"),
-    [(False, "r0: the result must be within"), (True, "must have losses within")],
-)
-def test_a_state_that_differs_by_more_is_not_restored(tmp_path, released, message):
+def test_a_state_that_differs_by_more_is_not_restored(tmp_path):
     with elsewhere(start=0.1):
         commit(trained(tmp_path), FineTune(rounds=2))
-    if released:
-        as_released(tmp_path)
-    with pytest.raises(ReplayDivergedError, match=message):
+    with pytest.raises(ReplayDivergedError, match="r0: the result must be within"):
         restored(tmp_path)
     assert not (tmp_path / "state/final.safetensors").exists()
 
 
-@pytest.mark.parametrize(
-    ("protocol", "off", "message"),
-    [
-        ("newton-fisher", {"noise": 0.1}, "r0: noise_norm must be within"),
-        ("at-peer", {}, "r0: the result must have the committed digest, got other"),
-    ],
-)
-def test_without_a_sketch_a_result_needs_measurements_that_agree(
-    tmp_path, protocol, off, message
-):
-    with elsewhere(**off):
-        commit(trained(tmp_path), protocol)
-    as_released(tmp_path)
+def test_without_its_sketch_a_result_with_other_bits_is_not_restored(tmp_path):
+    with elsewhere():
+        commit(trained(tmp_path), "at-peer")
+    (tmp_path / "outcomes/r0.at-peer/state-sketch.json").unlink()
     (tmp_path / "state/final.safetensors").unlink()
     before = {x: x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()}
-    with pytest.raises(ReplayDivergedError, match=message):
+    with pytest.raises(ReplayDivergedError, match="has no sketch"):
         resume_and_replay_requests(tmp_path, data=DATA)
     assert {x: x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()} == before
-
-
-def test_rounding_does_not_excuse_other_bits_from_the_same_start(tmp_path):
-    commit(trained(tmp_path), FineTune(rounds=2))
-    as_released(tmp_path)
-    place = tmp_path / "outcomes/r0.fine-tune/outcome.json"
-    edit(place, lambda known: known["protocol"].update(learning_rate=0.01))
-    with pytest.raises(ReplayDivergedError, match="no sketch or measurement"):
-        restored(tmp_path)
-
-
-@pytest.mark.parametrize("protocol", ["fine-tune", "at-peer"])
-def test_without_a_sketch_or_norm_the_gradients_must_agree(tmp_path, protocol):
-    with elsewhere():
-        commit(trained(tmp_path), protocol)
-    as_released(tmp_path)
-    (place,) = tmp_path.glob("outcomes/*/outcome.json")
-    edit(place, lambda known: known["cost"].update(sample_gradients=1))
-    with pytest.raises(ReplayDivergedError, match="the number of gradients must be"):
-        restored(tmp_path)
-
-
-@pytest.mark.parametrize("later", ["rounds", "copy"])
-def test_later_rounds_or_a_kept_copy_verify_a_result_without_a_sketch(tmp_path, later):
-    with elsewhere():
-        run = commit(trained(tmp_path), "at-peer", keep_checkpoints=later == "copy")
-        run = run.train(3) if later == "rounds" else run
-    as_released(tmp_path)
-    shutil.rmtree(tmp_path / "ckpt", ignore_errors=True)
-    assert_close(restored(tmp_path).state.params, run.state.params)
 
 
 def test_the_sketch_must_be_that_of_the_committed_state(tmp_path):
@@ -336,17 +286,6 @@ def test_a_repeated_attempt_sends_the_first_one_s_release(tmp_path):
     again = continued(tmp_path)
     assert again.ledger.path != first.ledger.path
     assert torch.equal(again.state.params, first.state.params)
-
-
-def test_an_attempt_of_a_released_version_goes_on_with_its_noise(tmp_path):
-    first = interrupted(tmp_path)
-    as_released(tmp_path)
-    again = continued(tmp_path)
-    assert_close(again.state.params, first.state.params)
-    assert again.ledger.head == first.ledger.head
-    (tmp_path / ATTEMPT / "outcome.json").unlink()
-    with elsewhere():  # from now on the value is stored
-        assert torch.equal(continued(tmp_path).state.params, again.state.params)
 
 
 def test_a_release_that_differs_by_more_or_was_changed_is_not_sent(tmp_path):

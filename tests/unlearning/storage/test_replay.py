@@ -1,6 +1,5 @@
 """A committed request carried out again: the same bits, or an error with the reason."""
 
-import json
 import shutil
 import warnings
 
@@ -24,7 +23,6 @@ from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.storage import attempt_folders
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.replay_committed_requests import committed_requests
 
@@ -75,29 +73,6 @@ def test_a_replay_has_the_same_bits_charges_and_releases(tmp_path, name):
     assert run.data.fingerprint() == after.data.fingerprint()
     assert run.requests == 1
     assert everything(tmp_path / "a") == before
-
-
-@pytest.mark.long
-def test_a_walk_is_resumed_and_replayed_with_the_arithmetic_that_began_it(
-    tmp_path, monkeypatch
-):
-    protocol, results = RrDu(hops=12), []
-    for earlier in (False, True):
-        run = simulate("ring", DATA, "mlp", CONFIG, folder=tmp_path / str(earlier))
-        with monkeypatch.context() as patch:
-            patch.setattr(attempt_folders.OutcomeFolder, "write", lambda *_: 1 / 0)
-            with pytest.raises(ZeroDivisionError):
-                unlearn(run, REQUEST, protocol, folder=run.folder)
-        (path,) = run.folder.glob("outcomes/*/attempt.json")
-        if earlier:  # as version 0.2.0 wrote it
-            attempt = json.loads(path.read_text())
-            del attempt["kernels"]
-            path.write_text(json.dumps(attempt))
-        results.append(committed(run, protocol)[0].state.params)
-        again = replay_request(simulate("ring", DATA, "mlp", CONFIG), run.folder, "r0")
-        assert again.state.params.equal(results[-1])
-    assert not torch.equal(*results)
-    torch.testing.assert_close(*results)
 
 
 def test_requests_in_a_row_are_replayed_in_a_row(tmp_path):

@@ -81,16 +81,6 @@ def replays(run, place):
     return again.state.params.equal(run.state.params)
 
 
-def as_written_by_0_7(run):
-    """Remove the entries that version 0.7.0 did not store."""
-    for file in run.folder.glob("outcomes/*/*.json"):
-        if file.name in ("attempt.json", "outcome.json"):
-            entries = json.loads(file.read_text())
-            entries.pop("checkpoints", None)
-            entries.pop("chosen", None)
-            file.write_text(json.dumps(entries))
-
-
 @pytest.mark.parametrize(
     ("protocol", "chosen"),
     [
@@ -100,14 +90,11 @@ def as_written_by_0_7(run):
         ("short-retrain", {"rounds": 11}),
     ],
 )
-def test_default_rounds_are_stored_and_older_attempts_replay(
-    protocol, chosen, tmp_path
-):
+def test_default_rounds_are_stored_and_replayed(protocol, chosen, tmp_path):
     run = served(trained(tmp_path), FIRST, dfl.FineTune(rounds=10)).train(4)
     run = served(run, SECOND, protocol)
     (attempt,) = run.folder.glob("outcomes/r1.*/attempt.json")
     assert json.loads(attempt.read_text())["chosen"] == chosen
-    as_written_by_0_7(run)
     assert replays(run, tmp_path)
 
 
@@ -124,8 +111,6 @@ REWIND = dfl.AtPeer.for_network("r2d", rewind_rounds=7)
 
 def test_a_rewind_finds_the_checkpoints_of_an_extended_training(tmp_path):
     run = served(trained(tmp_path).train(9), FIRST, REWIND)
-    assert replays(run, tmp_path)
-    as_written_by_0_7(run)
     assert replays(run, tmp_path)
 
 

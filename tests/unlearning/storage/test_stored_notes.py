@@ -9,6 +9,7 @@ import pytest
 from dfl_unlearn import ForgetRequest, PeerData, RrDu, load_run, simulate, unlearn
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.errors import InvalidTypeError, StoreCorruptError
+from dfl_unlearn.migrations.attempts import upgraded_outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 from dfl_unlearn.unlearning.storage.stored_notes import notes_to_json, stored_notes
 from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
@@ -32,7 +33,8 @@ def test_stored_kinds_do_not_depend_on_the_wording():
 
 
 def test_an_older_record_is_read_by_its_wording():
-    notes = stored_notes({"notes": [str(note) for note in NOTES]})
+    record = {"format": 2, "protocol": {}, "notes": [str(note) for note in NOTES]}
+    notes = stored_notes(upgraded_outcome(record))
     assert [note.kind for note in notes] == ["", "lost-accuracy", "route"]
     assert (notes[1].short, notes[1].advice) == (LOSS, "a user's own remark")
 
