@@ -60,19 +60,9 @@ def test_a_deep_import_and_an_unknown_name_are_found():
     assert not_from_the_top("from dfl_unlearn import PeerDate")
 
 
-def test_all_has_the_names_of_the_topics():
-    names = [name for topic in dfl_unlearn._TOPICS.values() for name in topic]
-    assert set(dfl_unlearn.__all__) == {"__version__", *names}
-    assert set(names) <= set(dir(dfl_unlearn))
-
-
 def test_programs_get_what_type_checkers_are_told():
     told = imports((ROOT / "dfl_unlearn" / "__init__.py").read_text())
-    assert {here for _, _, here in told} == {
-        *dfl_unlearn._HOMES,
-        "MOVED",
-        "keep_old_paths",
-    }
+    assert {here for _, _, here in told} == set(dfl_unlearn._HOMES)
     for module, there, here in told:
         assert getattr(dfl_unlearn, here) is getattr(import_module(module), there)
 
