@@ -105,7 +105,9 @@ def main(arguments: list[str] | None = None) -> None:
             rows.append(row)
             if n == settings.shown:
                 traces[name] = trace
-                animate(replace(trace, topology=topology), folder / f"{name}.gif")
+                # The animation takes only a whole peer's trace, and draws it alike.
+                shown = replace(trace, topology=topology, forget_set="")
+                animate(shown, folder / f"{name}.gif")
             print(line(row), flush=True)
         print(correlation([row for row in rows if row["peers"] == n]), flush=True)
     table = folder / "table.csv"
