@@ -37,7 +37,9 @@ def main() -> int:
     data = PeerData.load("digits", peers=100, seed=0)
     topology = load_topology("random-regular", n=100, degree=4)
     began = time.perf_counter()
-    run = simulate(topology, data, "logistic", SimulationConfig.plain(rounds=200))
+    run = simulate(
+        topology, data, "logistic", SimulationConfig.plain(rounds=200, seed=0)
+    )
     trained = time.perf_counter()
     requests = [
         ForgetRequest.samples(peer=20 * (k % OWNERS), indices=[k // OWNERS])

@@ -104,8 +104,10 @@ def show(title, run, request, **more):
 def convex():
     longer = LocalSteps(steps=10, learning_rate=0.15, lr_schedule="cosine")
     for title, config in {
-        "200 rounds of 1 step": SimulationConfig.plain(rounds=200),
-        "200 rounds of 10 steps": SimulationConfig.plain(rounds=200, local=longer),
+        "200 rounds of 1 step": SimulationConfig.plain(rounds=200, seed=0),
+        "200 rounds of 10 steps": SimulationConfig.plain(
+            rounds=200, local=longer, seed=0
+        ),
         "default training": None,
     }.items():
         show(
@@ -135,7 +137,7 @@ def networks():
         data, _ = backdoored(
             digits(len(graph)), trigger=TRIGGER, target=0, fraction=0.5, peer=3
         )
-        run = simulate(graph, data, model, rounds=rounds)
+        run = simulate(graph, data, model, rounds=rounds, seed=0)
         show(f"{title}, {len(graph)} peers", run, ForgetRequest.whole_peer(3))
 
 
@@ -213,7 +215,7 @@ def print_ratios(title: str, calls: dict[str, Callable[[], object]]) -> None:
 def speed(sizes: list[int]) -> None:
     """Time entire calls of ``unlearn`` with default settings."""
     for peers in sizes:
-        run = simulate("ring", PeerData.load("mnist", peers=peers), "mlp")
+        run = simulate("ring", PeerData.load("mnist", peers=peers), "mlp", seed=0)
         print_ratios(
             f"mlp on MNIST, ring of {peers} peers, one peer forgotten",
             {

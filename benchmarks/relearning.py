@@ -26,7 +26,7 @@ def trained(name: str) -> TrainedRun:
     peers = 30 if own else 16
     data = PeerData.load(source, peers=peers, partition="dirichlet", alpha=0.3)
     if not own:
-        return simulate("ring", data, name)
+        return simulate("ring", data, name, seed=0)
     with use_as_global_rng(torch.Generator().manual_seed(0)):
         module = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
@@ -36,7 +36,7 @@ def trained(name: str) -> TrainedRun:
             nn.Flatten(),
             nn.Linear(128, 10),
         )
-    return simulate(nx.barabasi_albert_graph(peers, 2, seed=0), data, module)
+    return simulate(nx.barabasi_albert_graph(peers, 2, seed=0), data, module, seed=0)
 
 
 def main() -> None:

@@ -83,7 +83,7 @@ def main() -> None:
         ("6 peers, 8 samples of 4 features each", small()),
         ("digits, 8 peers", digits()),
     ):
-        seeds = [run.config.seed + k for k in range(count)]
+        seeds = [run.config.public_seed + k for k in range(count)]
         trees = [type(run.rng)(seed) for seed in seeds]
         ratios = []
         for _ in range(REPEATS):

@@ -152,7 +152,7 @@ def converged(
         bias=False,
     )
     start = torch.zeros(topology.n, settings.features, dtype=torch.float64)
-    config = SimulationConfig.plain(rounds=1, dtype="float64")
+    config = SimulationConfig.plain(rounds=1, dtype="float64", seed=0)
     run = TrainedRun.from_states(topology, data, model, start, config)
     minimizer = exact_minimizer(run, gradient_norm=1e-13).theta
     return TrainedRun.from_states(

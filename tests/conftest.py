@@ -6,6 +6,7 @@ import sys
 from collections import Counter, defaultdict
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import settings
@@ -25,6 +26,8 @@ PARTS = ("support", "engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 # Some references, such as the exact minimizer, serve the experiments too.
 sys.path.append(str(HERE.parent / "experiments"))
+
+from dfl_unlearn import rng  # noqa: E402  (NumPy must see the settings above)
 
 pytest_plugins = ["small_defaults"]
 
@@ -49,6 +52,11 @@ WITH_FSYNC = {
     "test_weak_file_systems",
     "test_weak_folders",
 }
+
+# A run without a seed takes the default path, but always gets the same secret, so that
+# no test depends on chance. The fixture ``fresh_secrets`` restores the real source.
+REAL_SECRETS = rng.secrets
+rng.secrets = SimpleNamespace(token_bytes=lambda count: bytes(range(count)))
 
 gc.set_threshold(20_000)  # collecting the tests makes many objects and little garbage
 
@@ -165,6 +173,12 @@ def no_waiting_for_the_disk(request):
         if request.path.stem not in WITH_FSYNC:
             patch.setattr(os, "fsync", lambda handle: None)
         yield
+
+
+@pytest.fixture
+def fresh_secrets(monkeypatch):
+    """Give every run without a seed a secret of its own, as outside the tests."""
+    monkeypatch.setattr(rng, "secrets", REAL_SECRETS)
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def repeat_training(run: TrainedRun) -> float:
     ]
     optimizer = torch.optim.SGD(weights, 0.1, local.momentum, weight_decay=run.model.l2)
     mixing = torch.tensor(run.topology.weights.toarray()).float()
-    generator = torch.Generator().manual_seed(run.config.seed)
+    generator = torch.Generator().manual_seed(run.config.public_seed)
     for t in range(rounds):
         optimizer.param_groups[0]["lr"] = local.rate(t, rounds)
         for _ in range(local.steps):

@@ -169,7 +169,7 @@ def settings_of(
             "dataset_package": __name__,
             "dataset_class": rows.__name__,
             "model_class": "FirstModel",
-            "random_seed": 1000 * run.config.seed,  # it adds the peer's number
+            "random_seed": 1000 * run.config.public_seed,  # it adds the peer's number
             "train_dir": folder,
             "test_dir": folder,
         },

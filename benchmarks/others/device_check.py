@@ -36,7 +36,7 @@ Values = Mapping[str, Any]  # name -> number or array
 Case = Callable[[str], Values]  # computes them on a device
 TOLERANCES = {"float32": 1e-4, "float64": 1e-6}  # of the largest value, or absolute
 
-PLAIN = SimulationConfig.plain(rounds=3, evaluate_every=0, dtype="float64")
+PLAIN = SimulationConfig.plain(rounds=3, evaluate_every=0, dtype="float64", seed=0)
 SINGLE = replace(PLAIN, dtype="float32", local=LocalSteps(steps=2, batch_size=8))
 PRIVATE = DpGossip(clip_norm=6.0, noise_multiplier=1.0, rate=1.0)
 TRAININGS = {

@@ -52,6 +52,7 @@ from dfl_unlearn.accounting.references import (
 )
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 from dfl_unlearn.migrations.opened.certificates import upgraded_certificate
+from dfl_unlearn.rng import RngTree
 
 __all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
 
@@ -95,12 +96,23 @@ _NOT_COVERED = (
 _ADAPTIVE = "adaptive requests: requests chosen after seeing released models"
 _ARITHMETIC: dict[NoiseMode, str] = {
     "simulated": "finite precision: the proof assumes real arithmetic and ideal noise, "
-    "whereas this is a floating-point simulation whose noise can be reproduced from "
-    "the seed (not for deployment)",
+    "whereas this is a floating-point simulation with a pseudorandom generator",
     "secure": "finite precision before the noise: the value that is rounded to the "
     "grid and its sensitivity bound are computed in float64; timing and memory side "
     "channels of the noise sampler are not covered either",
 }
+SECRET_NOISE = Assumption(
+    name="secret noise",
+    value="128 bits",
+    source="set",
+    note="a secret from the operating system keys the noise; whoever holds the run or "
+    "its folder has that secret, until the folder is erased",
+)
+"""Marks a certificate whose simulated noise does not follow a stated seed."""
+_SEEDED = (
+    "observers who know the stated seed, from which they can recompute and subtract "
+    "the noise (not for deployment)"
+)
 _CORRELATED = "correlated data: what the remaining data reveal about the forget set"
 _PARTITION = (
     "the partition and the held-out test set, which may depend on forgotten labels: "
@@ -210,8 +222,9 @@ class Certificate:
             against a public bound) or ``trajectory`` (see
             ``accounting.bounds.rewind_sensitivity``).
         noise_std: Standard deviation of the noise per coordinate.
-        noise_mode: ``simulated`` noise is drawn from the seed; ``secure`` noise comes
-            from the operating system, so the run is not reproducible.
+        noise_mode: ``simulated`` noise is pseudorandom, keyed by the run's secret or
+            its stated seed. All of ``secure`` noise comes from the operating system, so
+            that not even the run can repeat it.
         numerics: ``idealized`` if float64 stands in for real numbers; ``grid`` if the
             release, noise included, is exactly on a grid.
         accountant: The accountant that computed epsilon.
@@ -449,7 +462,25 @@ class Certificate:
             before=not self.covers_before,
         )
         by_id = SPLIT_BY_ID.name in names
-        return tuple(line for line in general if not (by_id and line == _PARTITION))
+        lines = tuple(line for line in general if not (by_id and line == _PARTITION))
+        return (_SEEDED, *lines) if self.has_seeded_noise else lines
+
+    @property
+    def has_seeded_noise(self) -> bool:
+        """Whether it relies on noise that a stated seed reproduces."""
+        is_secret = any(each.name == SECRET_NOISE.name for each in self.assumptions)
+        return self.noise_mode == "simulated" and self.noise_std > 0 and not is_secret
+
+    @property
+    def noise_source(self) -> str:
+        """Where its noise comes from, in words."""
+        if not self.noise_std:
+            return "none"
+        if self.has_seeded_noise:
+            return "simulated from a stated seed, not for deployment"
+        if self.noise_mode == "secure":
+            return "secure, from the operating system, not reproducible"
+        return "simulated from the run's secret"
 
     @property
     def audience(self) -> str:
@@ -594,7 +625,6 @@ class Certificate:
 
     def _format_lines(self) -> list[str]:
         size = "not disclosed" if self.group_size is None else self.group_size
-        noise = _NOISE[self.noise_mode] if self.noise_std else "none"
         lines = [
             *self.summary,
             f"  method: {self.method}   request: {self.request_id}   scope: "
@@ -604,7 +634,7 @@ class Certificate:
             f"  L2 sensitivity: Δ = {round_up(self.sensitivity):g} (bound: "
             f"{self.bound})   noise std: {-round_up(-self.noise_std):g}   accountant: "
             f"{self.accountant}",
-            f"  noise: {noise}   numerics: {_NUMERICS[self.numerics]}",
+            f"  noise: {self.noise_source}   numerics: {_NUMERICS[self.numerics]}",
         ]
         if self.covers != ("all",):
             lines.append(f"  covers parameters: {', '.join(self.covers)}")
@@ -775,6 +805,13 @@ def with_condition(certificate: Certificate, assumed: Assumption) -> Certificate
     )
 
 
+def with_noise_source(certificate: Certificate, rng: RngTree) -> Certificate:
+    """Return a certificate that says so if the secret of ``rng`` keyed its noise."""
+    if rng.secret is None or not certificate.has_seeded_noise:
+        return certificate
+    return replace(certificate, assumptions=(*certificate.assumptions, SECRET_NOISE))
+
+
 def downgrade(certificate: Certificate, violated: Assumption) -> Certificate:
     """Return a certificate as ``heuristic``, because a further assumption fails."""
     if certificate.status not in CLAIMED:
@@ -829,10 +866,6 @@ _CHOICES: dict[str, tuple[str, ...]] = {
     "noise_mode": get_args(NoiseMode),
     "numerics": ("idealized", "grid"),
     "accountant": get_args(Accountant),
-}
-_NOISE: dict[str, str] = {
-    "simulated": "simulated, not for deployment",
-    "secure": "secure, from the operating system, not reproducible",
 }
 _NUMERICS: dict[str, str] = {
     "idealized": "idealized (float64 simulation)",

@@ -117,5 +117,5 @@ def _head_on_features_example() -> "ProtocolComparison":
     from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
 
     data = PeerData.load("digits", peers=4).with_features("random", width=200)
-    run = simulate("ring", data, "head", rounds=30)
+    run = simulate("ring", data, "head", rounds=30, seed=0)
     return compare(run, ForgetRequest.class_(3), ["newton-fisher", "retrain"])

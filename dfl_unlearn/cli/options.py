@@ -60,3 +60,10 @@ RayAllowRemote = Annotated[
     ),
 ]
 RunName = Annotated[str, typer.Argument(metavar="RUN", help="Name or folder of a run.")]
+Seed = Annotated[
+    int | None,
+    typer.Option(
+        help="Seed of all randomness. Without it, privacy noise is secret, and "
+        "everything else follows seed 0."
+    ),
+]

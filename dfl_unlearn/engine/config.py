@@ -293,7 +293,9 @@ class SimulationConfig:
 
     Attributes:
         rounds: Number of gossip rounds T.
-        seed: Seed of all random streams of the run.
+        seed: Seed of all random streams of the run, including its privacy noise. With
+            None, a secret from the operating system keys that noise, and everything
+            else follows seed 0.
         trainer: The training algorithm, e.g. ``DSgd()``.
         local: Local optimization in each round.
         peer_weighting: ``uniform`` gives every peer's mean loss the same weight;
@@ -409,7 +411,7 @@ class SimulationConfig:
     """
 
     rounds: int = unstated(100)
-    seed: int = 0
+    seed: int | None = None
     trainer: Trainer = field(default_factory=lambda: unstated(_default_trainer()))
     local: LocalSteps = field(default_factory=lambda: unstated(LocalSteps()))
     peer_weighting: Literal["uniform", "size", "updates"] = unstated("uniform")
@@ -438,7 +440,7 @@ class SimulationConfig:
         if callable(self.schedule) and can_list:
             listed = ListedNetworks.of(self.schedule, self.rounds)
             object.__setattr__(self, "schedule", listed)
-        validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
+        validate.integer(seed=self.public_seed, at_least=0, at_most=2**63 - 1)
         validate.of_type(
             Trainer, why=trainer_remedy(self.trainer), trainer=self.trainer
         )
@@ -527,6 +529,11 @@ class SimulationConfig:
         """Return the settings with a target epsilon replaced by its noise."""
         calibrate = getattr(self.trainer, "calibrate_noise", None)
         return self if calibrate is None else calibrate(self)
+
+    @property
+    def public_seed(self) -> int:
+        """The seed of the draws that need not be secret."""
+        return 0 if self.seed is None else self.seed
 
     @property
     def private(self) -> PrivateSteps | None:

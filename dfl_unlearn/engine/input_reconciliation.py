@@ -250,7 +250,7 @@ def bind_to_topology(config: SimulationConfig, topology: Topology) -> Simulation
     if config.schedule is None:
         return config
     return replace(
-        config, schedule=resolve_schedule(config.schedule, topology, config.seed)
+        config, schedule=resolve_schedule(config.schedule, topology, config.public_seed)
     )
 
 
@@ -274,7 +274,7 @@ def check_topology_schedule(config: SimulationConfig, topology: Topology) -> Non
             "'complete'"
         )
     schedule, trainer = (
-        resolve_schedule(config.schedule, topology, config.seed),
+        resolve_schedule(config.schedule, topology, config.public_seed),
         config.trainer,
     )
     if isinstance(schedule, ListedNetworks):

@@ -37,7 +37,7 @@ def evaluate_training(run: TrainedRun, metrics: Iterable[str] = ()) -> ResultsTa
     case = run.folder.name if run.folder else ""
     rows = [{**row, **_TRAINED} for row in scores.rows]
     rows += training_rows(
-        totals, case=case, round=run.state.round, seed=run.config.seed
+        totals, case=case, round=run.state.round, seed=run.config.public_seed
     )
     return ResultsTable(rows=tuple(rows))
 

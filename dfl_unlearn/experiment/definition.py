@@ -1,6 +1,6 @@
 """The ``Experiment`` dataclass."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
@@ -24,7 +24,8 @@ class Experiment:
 
     Attributes:
         name: Name of the run folder.
-        seed: Default seed for every section of a file that does not set its own.
+        seed: Default seed for every section of a file that does not set its own. With
+            None, the privacy noise is secret, and everything else follows seed 0.
         topology: The communication graph.
         data: The dataset and its partition.
         model: The model.
@@ -38,7 +39,7 @@ class Experiment:
     """
 
     name: str = "run"
-    seed: int = 0
+    seed: int | None = None
     topology: TopologySection = field(
         default_factory=lambda: TopologySection(fields={"n": 8})
     )
@@ -55,7 +56,11 @@ class Experiment:
     def __post_init__(self) -> None:
         """Check the fields."""
         validate.identifier(error=ConfigError, **{"run name": self.name})
-        validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
+        if self.seed is not None:
+            validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
+            if self.training.seed is None:
+                training = replace(self.training, seed=self.seed)
+                object.__setattr__(self, "training", training)
         if bool(self.forget) != bool(self.unlearning):
             missing = "unlearning" if self.forget else "forget"
             raise ConfigError(

@@ -5,6 +5,7 @@ from typing import Any
 
 DEMO: Mapping[str, Any] = {
     "name": "demo",
+    "seed": 0,  # a simulation whose figures repeat, noise included
     "topology": {"use": "ring", "n": 8},
     "data": {
         "use": "digits",

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -25,15 +26,22 @@ Figures = dict[str, float]
 
 @contextmanager
 def seeded_global_rngs(
-    rng: RngTree, kind: str, *, who: int | str, round: int
+    rng: RngTree, kind: str, *, who: int | str, round: int, adds_noise: bool = False
 ) -> Iterator[None]:
-    """Seed the global CPU generators from a key, and restore them afterwards."""
+    """Seed the global CPU generators from a key, and restore them afterwards.
+
+    With ``adds_noise``, the secret of ``rng`` seeds NumPy's generator, from which
+    Flower draws its privacy noise.
+    """
     of_torch = torch.get_rng_state()
     seed = rng.child(kind).key("method", who=who, round=round)
     # ``torch.manual_seed`` formats a stack trace for every kind of device.
     torch.default_generator.manual_seed((seed >> 32) % 2**63)
     try:
         with seeded_python_and_numpy(seed):
+            if adds_noise and rng.secret is not None:
+                draws = rng.child(kind).numpy("train-noise", who=who, round=round)
+                np.random.seed(draws.integers(2**32, size=8))  # noqa: NPY002
             yield
     finally:
         torch.set_rng_state(of_torch)
@@ -78,7 +86,9 @@ def call_client_app(
     """
     peer, kind = context.node_id - 1, message.metadata.message_type
     try:
-        with seeded_global_rngs(rng, kind, who=peer, round=round):
+        with seeded_global_rngs(
+            rng, kind, who=peer, round=round, adds_noise=_compat.adds_noise(app)
+        ):
             reply = app(message, context)
     except (Exception, SystemExit) as error:
         raise AppError(

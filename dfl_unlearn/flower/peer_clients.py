@@ -101,6 +101,7 @@ class AppRunSetup:
         app: The app that the peers run.
         schedule: The topology of each round.
         seed: Seed of the app's random generators.
+        secret: As in ``RngTree``.
         on_error: Whether a failure of the client ends the run.
         absent: Peers without data, at which the app is never called.
         forget: Per peer, the indices of its forget set.
@@ -110,6 +111,7 @@ class AppRunSetup:
     app: FlowerApp
     schedule: TopologySchedule
     seed: int
+    secret: bytes | None = field(default=None, repr=False)
     on_error: Literal["raise", "relay"]
     absent: frozenset[int] = frozenset()
     forget: Mapping[int, Sequence[int]] = field(default_factory=dict)
@@ -322,7 +324,8 @@ class FlowerPeers:
         message = _compat.server_message(
             content, peer, kind=order.kind, group=order.group
         )
-        rng = RngTree(self.setup.seed).child(str(self._heard[order.kind, peer]))
+        rng = RngTree(self.setup.seed, secret=self.setup.secret)
+        rng = rng.child(str(self._heard[order.kind, peer]))
         round = len(self.trained) + (order.category == "train")
         return call_client_app(
             self.setup.app.client, message, context, rng=rng, round=round

@@ -33,6 +33,7 @@ from dfl_unlearn.flower.peer_clients import (
     MixingStep,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
@@ -43,7 +44,7 @@ def run_app(
     topology: Any = "ring",
     *,
     peers: int | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     absent: Iterable[int | str] = (),
     on_error: Literal["raise", "relay"] = "raise",
     keep_rounds: bool = False,
@@ -74,7 +75,8 @@ def run_app(
             ``"server"`` gives the app's federated averaging, for comparison.
         peers: Number of peers, if the topology does not fix it; None uses the app's
             ``num-supernodes``, else 8.
-        seed: Seed of the app's ``random``, NumPy and torch CPU generators.
+        seed: Seed of the app's ``random``, NumPy and torch CPU generators. None is 0,
+            but makes the noise of a ``LocalDpMod`` in the ClientApp's ``mods`` secret.
         absent: Peers that hold no data and only relay models.
         on_error: With ``relay``, a peer whose client fails only relays models in that
             round.
@@ -103,12 +105,16 @@ def run_app(
         >>> run_app((client, server), "ring", peers=4)
         AppNetwork(flower-app, ring, 4 peers, 3 rounds, 3 parameters)
     """
+    secret = RngTree.of(seed).secret
+    seed = 0 if seed is None else seed
     validate.integer(seed=seed, at_least=0)
     validate.one_of(("raise", "relay"), on_error=on_error)
     validate.of_type(Mapping, run_config=run_config or {})
     loaded = load_app(app, run_config or {}, settings)
     schedule = loaded.schedule(topology, peers, seed=seed)
-    setup = AppRunSetup(app=loaded, schedule=schedule, seed=seed, on_error=on_error)
+    setup = AppRunSetup(
+        app=loaded, schedule=schedule, seed=seed, secret=secret, on_error=on_error
+    )
     group = FlowerPeers(setup.without(absent), keep_rounds=keep_rounds)
     with _show_progress(group, "training" if progress else "", loaded.rounds):
         run_server_app(group, log=flower_log)

@@ -32,7 +32,7 @@ def retrained_networks(run: TrainedRun, count: int, seed: int) -> list[TrainedRu
         retrain(
             run,
             run.data,
-            seed_offset=each - run.config.seed,
+            seed_offset=each - run.config.public_seed,
             execution=ExecutionConfig(),
             curve=False,
         )

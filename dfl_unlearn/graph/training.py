@@ -260,7 +260,7 @@ def train(
     *,
     recipe: Recipe | None = None,
     l2: float = 5e-4,
-    seed: int | RngTree = 0,
+    seed: int | RngTree | None = None,
 ) -> TrainedGraph:
     """Train a GNN on a graph's training nodes.
 
@@ -271,9 +271,9 @@ def train(
             solved with ``Ridge()``, for exact unlearning by ``graph-editor``, or with
             ``Logistic()``, whose noise ``cgu`` and ``ceu`` use.
         l2: Weight lambda of the l2 term; ``Ridge`` and ``Logistic`` have their own.
-        seed: Seed of the initialization, dropout and ``Logistic``'s noise. Models
-            trained here with one seed share that noise, so release only one of them.
-            ``graph.forget`` gives each model that it creates fresh noise.
+        seed: Seed of the initialization, dropout and ``Logistic``'s noise. With None, a
+            secret keys that noise and the noise of later requests, and everything else
+            follows seed 0.
 
     Returns:
         The trained GNN.
@@ -293,7 +293,7 @@ def train(
         graph=graph,
     )
     backbone = named_backbone(backbone)
-    rng = seed if isinstance(seed, RngTree) else RngTree(seed)
+    rng = RngTree.of(seed)
     model = GraphModel(backbone, graph, l2=l2)
     recipe = default_recipe(backbone) if recipe is None else recipe
     if not isinstance(recipe, TrainingRecipe):

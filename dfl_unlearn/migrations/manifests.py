@@ -37,6 +37,7 @@ def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     manifest: dict[str, Any] = {"formats": {}, "ahead": 0} | stored
     manifest |= {
         "format": RELEASE,
+        "noise": "seed",  # no run had a secret
         "training": _training(stored["training"]),
         "rules": sorted(_rules(stored)),
         "data": _data(stored),

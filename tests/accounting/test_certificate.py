@@ -106,7 +106,7 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
     assert given.summary == (first, second, third)
     assert "accountant: exact_gaussian" in text
     assert "strong convexity = 0.01   proven, held (l2 of the model)" in text
-    assert "noise: simulated, not for deployment" in text
+    assert "noise: simulated from a stated seed, not for deployment" in text
     assert "peer:0, peer:1, … peer:7 (8)" in text
 
 

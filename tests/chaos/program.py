@@ -25,6 +25,7 @@ from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 PEERS, FEATURES, BEFORE, AFTER, EVERY = 12, 199, 15, 30, 4
 CONFIG = SimulationConfig.plain(
     rounds=BEFORE,
+    seed=0,
     local=LocalSteps(batch_size=8, learning_rate=0.05),
     evaluate_every=5,
     block_peers=4,

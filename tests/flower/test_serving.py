@@ -129,3 +129,14 @@ def test_strategies_that_differ_in_any_setting_have_noise_of_their_own():
     keys = [key(), key(weighted_by_key="train_loss"), *(key(own=v) for v in values)]
     assert len(set(keys)) == len(keys)
     assert key(own=object()) == key(own=object())
+
+
+@pytest.mark.usefixtures("fresh_secrets")
+@pytest.mark.parametrize("seed", [None, 0])
+def test_the_noise_of_flowers_wrappers_is_secret_without_a_seed(seed):
+    private = flwr.DifferentialPrivacyServerSideFixedClipping(
+        flwr.FedAvg(), 1.0, 1.0, 4
+    )
+    config = replace(CONFIG, seed=seed)
+    one, other = (serve(private, DATA, MODEL, config) for _ in range(2))
+    assert one.state.params.equal(other.state.params) == (seed is not None)

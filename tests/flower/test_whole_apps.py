@@ -11,6 +11,7 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
@@ -341,3 +342,21 @@ def test_the_engine_takes_over_the_models_of_a_folders_app(monkeypatch):
     torch.testing.assert_close(
         run.model.predict(run.state.params[2], images), net(images)
     )
+
+
+@pytest.mark.usefixtures("fresh_secrets")
+@pytest.mark.parametrize("seed", [None, 0])
+def test_the_noise_of_a_local_dp_mod_is_secret_without_a_seed(seed):
+    private = ClientApp(mods=[LocalDpMod(1.0, 1.0, 1.0, 1e-5)])
+
+    @private.train()
+    def train(message, context):
+        return reply(message, [message.content["arrays"]["0"].numpy() + 1])
+
+    def trained(app):
+        return run_app((app, server(fraction_evaluate=0.0)), "path", peers=4, seed=seed)
+
+    network = trained(private)
+    assert np.array_equal(network.again().rows, network.rows)
+    assert np.array_equal(trained(private).rows, network.rows) == (seed is not None)
+    assert np.array_equal(trained(client(draws)).rows, trained(client(draws)).rows)

@@ -39,7 +39,6 @@ from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
 from dfl_unlearn.graph.steps.output_perturbation import Claim
 from dfl_unlearn.graph.training import train
-from dfl_unlearn.rng import RngTree
 
 GRAPH = ForgetRequest.graph
 FIVE = [4, 5, 6, 10, 16]
@@ -324,7 +323,7 @@ def test_noise_of_its_own_hides_what_an_update_leaves(name):
     # Its noise and what is left lead to the minimum nearby.
     rows, noise = done.after.graph.train, done.after.personal["noise"]
     assert float(noise.std()) == pytest.approx(0.1, rel=0.3)
-    drawn = simulated_unit_noise(ledger.entries[0], tuple(noise.shape), RngTree(0))
+    drawn = simulated_unit_noise(ledger.entries[0], tuple(noise.shape), done.after.rng)
     assert torch.equal(noise, 0.1 * drawn)
     new = OneVsRestObjective.of(done.after.model, rows, 1e-2, noise)
     weights = weight_matrix(done.after.model, done.after.params)

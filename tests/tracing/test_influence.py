@@ -189,7 +189,7 @@ def differences(run, rows, losses, *, h=1e-5):
                 losses,
                 [(data.store.inputs[s], data.store.labels[s]) for s in split],
                 torch.from_numpy(run.topology.weights.toarray()),
-                seed=run.config.seed,
+                seed=run.config.public_seed,
                 rates=run.record.step_sizes,
                 batch_size=local.batch_size,
                 scale=run.record.dynamics.scale,

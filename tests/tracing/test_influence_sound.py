@@ -38,7 +38,7 @@ def derivative(run, source, *, h=1e-5):
                 losses,
                 [(data.store.inputs[s], data.store.labels[s]) for s in split],
                 torch.from_numpy(run.topology.weights.toarray()),
-                seed=run.config.seed,
+                seed=run.config.public_seed,
                 rates=run.record.step_sizes,
                 steps=run.record.dynamics.local_steps,
                 batch_size=local.batch_size,

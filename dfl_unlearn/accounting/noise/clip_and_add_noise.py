@@ -312,7 +312,7 @@ def simulated_unit_noise(
 ) -> Tensor:
     """Return the simulated noise of a release, of standard deviation 1.
 
-    Anyone with the seed can reproduce and subtract it, as tests and audits do.
+    Whoever has ``rng`` can reproduce and subtract it, as tests and audits do.
     """
     return rng.normal(
         shape,

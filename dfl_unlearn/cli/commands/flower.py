@@ -12,7 +12,7 @@ import typer
 from dfl_unlearn._core.peer_names import format_peers
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.commands.report import write_flower_app_report
-from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs
+from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs, Seed
 from dfl_unlearn.cli.output import (
     common,
     print_even_if_quiet,
@@ -54,7 +54,7 @@ def flower(
             metavar="PEER", help="Retrain without this peer's data and compare."
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Seed for all randomness in the app.")] = 0,
+    seed: Seed = None,
     on_error: Annotated[
         str,
         typer.Option(

@@ -37,7 +37,7 @@ def warn_if_push_sum_mass_is_small(
     """Warn before training if a small mass inflates a peer's steps in early rounds."""
     if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
         return
-    weights = push_sum_matrices(config, schedule, RngTree(config.seed))
+    weights = push_sum_matrices(config, schedule, RngTree(config.public_seed))
     mass = np.ones(schedule.n)
     for t in range(min(config.rounds - 1, _LOOK_AHEAD)):
         mass = weights(t) @ mass

@@ -66,7 +66,7 @@ def _traced_trainings(
             data=data,
             model=model,
             config=config,
-            rng=RngTree(config.seed),
+            rng=RngTree(config.public_seed),
         )
         yield case, setup
 

@@ -43,15 +43,15 @@ def update_until_certified(
     claim: HiddenGradient,
     task: GraphTask,
     first: FirstStep,
-    rng: RngTree | None = None,
+    rng: RngTree,
 ) -> LocalOutcome:
     """Take a method's step, then Newton steps until the guarantee holds.
 
-    ``rng`` keys the noise; None is the tree of seed 0. The outcome holds the noise as
-    personal state, and has no certificate if training used no noise.
+    The outcome holds the noise as personal state, and has no certificate if training
+    used no noise.
     """
     began = time.perf_counter()
-    recipe, rng = task.recipe, rng or RngTree(0)
+    recipe = task.recipe
     if not isinstance(recipe, Logistic):
         raise UnsupportedModelError(
             f"recipe: must be Logistic for {name} on a linear GNN, got "

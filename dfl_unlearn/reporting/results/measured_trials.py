@@ -64,7 +64,7 @@ def measured_trials(
         is_poisoned = forgets_poison(view.run.data, request)
         yield Trial(
             method=name,
-            seed=view.run.config.seed,
+            seed=view.run.config.public_seed,
             request_id=request.request_id,
             kind="poisoned" if is_poisoned else request.kind,
             attempt=Attempt.of(outcome, name),
@@ -103,7 +103,7 @@ def _protocol_notes(
 ) -> tuple[Note, ...]:
     notes = [
         outcome_forgetting_note(name, outcome, table),
-        tuning_seed_note(outcome.protocol, outcome.run.config.seed),
+        tuning_seed_note(outcome.protocol, outcome.run.config.public_seed),
     ]
     if outcome.reference is None and ForgettingScores(outcome).why_unjudged():
         notes.append(

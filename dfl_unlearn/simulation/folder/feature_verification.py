@@ -36,6 +36,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     loss_distance,
     relative_distance,
 )
+from dfl_unlearn.simulation.folder.noise_secret import read_rng
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_round_metrics,
@@ -206,7 +207,8 @@ def _verified_by_retraining(
 
     def trained_on(data: PeerData) -> TrainedRun:
         before = data_before_requests(data, requests)
-        plan = TrainingPlan(topology, before, model, config, arithmetic=arithmetic)
+        inputs, rng = (topology, before, model, config), read_rng(folder, manifest)
+        plan = TrainingPlan(*inputs, arithmetic=arithmetic, rng=rng)
         return train(plan, label="verifying features", keeps_record=False)
 
     run, stored = trained_on(data), _newest_params(folder)

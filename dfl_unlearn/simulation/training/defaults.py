@@ -71,7 +71,7 @@ def converging(
     model: FlatModel | nn.Module | str | ModuleFactory,
     *,
     rounds: int | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     trainer: Trainer | str | None = None,
     **settings: Any,
 ) -> SimulationConfig:
@@ -113,7 +113,7 @@ def converging(
         model: The model, as ``simulate`` takes it.
         rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
             neural networks.
-        seed: Seed of all randomness in the run.
+        seed: As in ``SimulationConfig``.
         trainer: Another trainer than the default, or its name. A private one gets one
             plain step per round at a constant rate, and by default 100 rounds. The rate
             of a private classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.

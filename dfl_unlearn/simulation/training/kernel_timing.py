@@ -72,7 +72,7 @@ def _time_kernel(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
     config = replace(config, local=replace(config.local, epochs=None, steps=1))
     everything = LocalData.of(data, config)
     some = np.arange(min(everything.unit, len(everything.blocks)))
-    rng = RngTree(config.seed)
+    rng = RngTree(config.public_seed)
     device = device_of(config)
     with (
         limited_threads(config.blas_threads),

@@ -55,12 +55,14 @@ def training_key(
     *,
     occasion: str,
     kernel: str | None = None,
+    secret_id: str | None = None,
 ) -> str | None:
     """Return 32 hex digits that are equal only for bitwise identical trainings.
 
-    ``kernel`` overrides the configuration's. Returns None for trainings that are never
-    shared: those whose model or settings cannot be serialized, and private training
-    with user code, whose noise need not follow the seed.
+    ``kernel`` overrides the configuration's, and ``secret_id`` is that of the run's
+    ``RngTree``. Returns None for trainings that are never shared: those whose model or
+    settings cannot be serialized, and private training with user code, whose noise need
+    not follow the seed.
     """
     custom = model.recipe is None or model.recipe.get("network") == OWN
     if custom and model.sweep_key is None:
@@ -81,7 +83,7 @@ def training_key(
         [manifest[RULES], COLUMN in manifest],
         [manifest["data"]["fingerprint"], _data_metadata(data)],
         [model.loss_name, model.l2, tensors_digest(initialization_tensors(model))],
-        [arithmetic, kernel, torch.backends.cpu.get_cpu_capability()],
+        [arithmetic, kernel, torch.backends.cpu.get_cpu_capability(), secret_id],
         package_source_digest() if lasting else [occasion, model.sweep_key],
     ]
     text = json.dumps(facts, sort_keys=True, default=repr)

@@ -35,7 +35,10 @@ from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNew
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 CONFIG = SimulationConfig.plain(
-    rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
+    seed=0,
+    rounds=300,
+    local=LocalSteps(batch_size=8, lr_schedule="cosine"),
+    evaluate_every=0,
 )
 REQUEST = ForgetRequest.samples(peer=2, indices=[0, 4, 5])
 OTHER = ForgetRequest.samples(peer=2, indices=[1, 2])
@@ -183,7 +186,7 @@ def exact_run():
     """A run in float64, whose released models are the released numbers."""
     local = LocalSteps(batch_size=5, learning_rate=0.03)
     config = SimulationConfig.plain(
-        rounds=100, local=local, evaluate_every=0, dtype="float64"
+        seed=0, rounds=100, local=local, evaluate_every=0, dtype="float64"
     )
     return simulate("ring", EXACT, MODEL, config)
 
@@ -331,7 +334,7 @@ def test_secure_noise_after_training_with_noise_from_the_seed_is_refused(
     with pytest.raises(InsecureNoiseError, match=r"'secure' after 1 with simulated"):
         unlearn(private, FROM_ONE, NEWTON)
     outcome = unlearn(private, FROM_ONE, FineTune(rounds=1))
-    with pytest.raises(InsecureNoiseError, match="is simulated"):
+    with pytest.raises(InsecureNoiseError, match="from a stated seed"):
         outcome.export(tmp_path / "models.safetensors", secure=True)
 
 
@@ -350,16 +353,14 @@ def test_secure_outcomes_are_exported_as_they_are(run, tmp_path):
 def test_simulated_noise_is_not_exported_as_secure(run, tmp_path):
     path = tmp_path / "models.safetensors"
     outcome = unlearn(run, REQUEST, replace(WALK, noise_mode="simulated"))
-    with pytest.raises(InsecureNoiseError, match=r"noise of request r0 is simulated"):
+    with pytest.raises(InsecureNoiseError, match="the noise of r0"):
         outcome.export(path, secure=True)
     assert not path.exists()
-    outcome.export(path)
+    outcome.export(path, secure=False)
     # The noise stays in the models of whoever goes on from there.
     later = unlearn(outcome.as_run(), OTHER, "fine-tune")
     assert later.certificate is None
-    with pytest.raises(
-        InsecureNoiseError, match=r"request r1, got True; .* request r0"
-    ):
+    with pytest.raises(InsecureNoiseError, match="the noise of r0"):
         later.export(path, secure=True)
     untouched = unlearn(run, REQUEST, "fine-tune")
     assert untouched.export(path, secure=True) == path

@@ -127,4 +127,4 @@ def _check_auditable(setting: AuditSetting, protocol: AtPeer) -> None:
 def _retrain_on_current_data(run: TrainedRun) -> TrainedRun:
     """Repeat the training on the run's current data."""
     config = replace(run.config, evaluate_every=0)
-    return simulate(run.topology, run.data, run.model, config)
+    return replace(simulate(run.topology, run.data, run.model, config), rng=run.rng)

@@ -20,6 +20,7 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.accounting.ledger.composition import format_account_epsilon
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.pre_request_exposure import (
     Sent,
@@ -210,7 +211,7 @@ def _certificate_block(
                         f"{row.pre_request or 0:,}",
                         row.exposed,
                         row.releases,
-                        f"{round_up(row.epsilon, 4):g}" if row.releases else "-",
+                        format_account_epsilon(row),
                         f"{row.delta:g}",
                         "no limit"
                         if row.remaining is None

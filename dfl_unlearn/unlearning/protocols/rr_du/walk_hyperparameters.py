@@ -38,7 +38,7 @@ _OF_TRAINING = 5.0  # maximum ratio to training's rate, which is small if pretra
 def initial_parameters(run: TrainedRun) -> Tensor:
     """Return training's start, ``(P,)`` float64; ``run.conditions`` has its origin."""
     model, config = run.untrained_model, run.config
-    return initial_params(model, 0, config, RngTree(config.seed)).double()
+    return initial_params(model, 0, config, RngTree(config.public_seed)).double()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
