@@ -43,7 +43,7 @@ def requests_with_names(stored: Table, manifest: Table) -> dict[str, Any]:
 
 def _rosters(manifest: Table) -> tuple[Roster, Roster]:
     """Return the names of a run's peers, and the labels of its classes."""
-    labels = manifest["data"]["about"].get("labels", ())
+    labels = manifest["data"].get("about", {}).get("labels", ())
     return Roster(tuple(manifest["topology"]["labels"])), Roster(
         tuple(map(str, labels))
     )
@@ -74,7 +74,8 @@ def _training(training: Table, peers: Roster) -> dict[str, Any]:
             **training["faults"],
             "models": [_fault(model, peers) for model in models],
         }
-    schedule = training.get("schedule") or {}
+    schedule = training.get("schedule")
+    schedule = schedule if isinstance(schedule, dict) else {}  # TOML has "none"
     has_pairs = schedule.get("networks") or schedule.get("links")
     if has_pairs and peers.has_integer_names:  # with ``n``, the pairs are positions
         found["schedule"] = {**schedule, "n": len(peers.names)}

@@ -179,6 +179,13 @@ def test_a_stored_experiment_reads_its_table_as_its_release_did(release, expecte
     assert {name: options[name] for name in expected} == expected
 
 
+def test_a_stored_experiment_can_be_read_from_a_copy():
+    unpack(9, "runs/logistic.rr-du")
+    stored = Path("runs/logistic.rr-du/config.toml")
+    Path("copy.toml").write_text(stored.read_text())
+    assert load_experiment("copy.toml") == load_experiment(stored)
+
+
 def test_the_trials_of_a_run_with_its_own_model_can_be_read():
     data = dfl.PeerData.load("gaussian-classes", peers=3, dataset_options={"dim": 4})
     module = nn.Linear(4, 3)
