@@ -16,8 +16,8 @@ from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.experiment.config_files import to_config
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import request_to_dict
 from dfl_unlearn.simulation.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.simulation.training_cache.retrained_references import training_key_of
 from dfl_unlearn.simulation.training_cache.shared_results import SharedResults, Solution

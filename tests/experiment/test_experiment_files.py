@@ -42,7 +42,10 @@ from dfl_unlearn.experiment import (
     run_experiment,
     to_config,
 )
-from dfl_unlearn.simulation.folder.run_io import config_from_dict, config_to_dict
+from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
+    config_to_dict,
+)
 
 GOOD = """
 name = "small"

@@ -10,7 +10,7 @@ import pytest
 import dfl_unlearn
 
 ROOT = Path(dfl_unlearn.__file__).parent
-IN_A_NAME = re.compile(r"earlier_|_earlier|Earlier[A-Z]|(?i:legacy)|_0_[1-9](?!\d)")
+IN_A_NAME = re.compile(r"earlier|legacy|_0_[1-9](?!\d)", re.IGNORECASE)
 IN_PROSE = re.compile(
     r"(?<![\d.])0\.[1-8]\.0\b"
     r"|\b(?:earlier|older|previous|released) versions?\b(?! of torch)"

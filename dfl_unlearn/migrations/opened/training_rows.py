@@ -12,8 +12,9 @@ from dfl_unlearn.evaluation.training_scores import (
     evaluate_training,
     training_rows,
 )
+from dfl_unlearn.simulation.folder.commit_request import LEDGER
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import LEDGER, read_run
+from dfl_unlearn.simulation.folder.run_io import read_run
 
 
 def rows_of_stored_training(folder: RunFolder) -> Sequence[Mapping[str, Any]]:

@@ -51,8 +51,9 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.migrations.manifests import upgraded_checkpoint
 from dfl_unlearn.migrations.release import RELEASE
+from dfl_unlearn.simulation.folder.commit_request import LEDGER
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import LEDGER, stored_ledger_head
+from dfl_unlearn.simulation.folder.run_io import stored_ledger_head
 from dfl_unlearn.simulation.folder.topology_and_history import ROUND
 from dfl_unlearn.simulation.training.resumable_state import Array, TrainingSnapshot
 

@@ -23,7 +23,7 @@ from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.experiment.schema import RequestForm
 from dfl_unlearn.graph import load_graph, partition_graph, peers_of
-from dfl_unlearn.simulation.folder.run_io import request_to_dict
+from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
 from dfl_unlearn.unlearning.requests import arrival
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

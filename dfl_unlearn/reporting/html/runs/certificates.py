@@ -86,7 +86,7 @@ def guarantees_section(view: ResultsView) -> Html:
         return Html()
     claims = (*applied, *view.certificates)
     stated = any(c and (c.epsilon or c.nominal_epsilon) for c in claims)
-    earlier = (
+    prior = (
         h.collapsible(
             f"Applied request {claim.request_id}, by {claim.method}: {claim.statement}",
             h.join(
@@ -97,7 +97,7 @@ def guarantees_section(view: ResultsView) -> Html:
         for claim in applied
     )
     words = h.tag("p", glossary.PRIVACY) if stated else Html()
-    return h.section("Guarantees", words, *earlier, certificate_blocks(view))
+    return h.section("Guarantees", words, *prior, certificate_blocks(view))
 
 
 def peer_privacy_section(view: ResultsView) -> Html:

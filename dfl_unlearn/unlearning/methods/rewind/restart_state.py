@@ -88,9 +88,9 @@ def find_checkpoint(
         for step, params in known.items()
         if step <= wanted
     }
-    earlier = _checkpoint_of_last_request(task)
-    if earlier is not None and earlier.step <= wanted:
-        found.setdefault(earlier.step, earlier)
+    prior = _checkpoint_of_last_request(task)
+    if prior is not None and prior.step <= wanted:
+        found.setdefault(prior.step, prior)
     if found:
         return found[max(found)]
     if method.start == "proximal":
