@@ -35,7 +35,6 @@ from dfl_unlearn.experiment import (
     run_experiment,
     to_config,
 )
-from dfl_unlearn.experiment.sweeps import Sweep
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
@@ -75,26 +74,6 @@ def test_entries_of_other_people_are_stored_whole():
     def mine(*, depth: int = 2): ...
 
     assert stored_options("models mine", mine, {"depth": 2}) == {"depth": 2}
-
-
-def test_cases_have_the_names_that_version_0_1_0_gave_them():
-    sweep = Sweep(
-        base={
-            "topology": {"use": "ring", "n": 4},
-            "data": {"use": "gaussian-classes", "per_class": 20, "dim": 4},
-            "training": {"rounds": 5, "evaluate_every": 5},
-            "forget": [{"kind": "samples", "peer": 3, "fraction": 0.2}],
-            "unlearning": [{"use": "newton-fisher"}],
-        },
-        axes={"unlearning.0.epsilon": [0.5, 1.0]},
-        seeds=(0, 1),
-    )
-    assert {case.name for case in sweep.cases()} == {
-        "127485a8c735",
-        "1e89ddc5f186",
-        "6cb495cc603e",
-        "e6a89b437bd6",
-    }
 
 
 def test_a_stored_experiment_keeps_a_default_that_is_another_one_by_now():

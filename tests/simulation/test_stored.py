@@ -32,7 +32,11 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.simulation.folder import run_io
+from dfl_unlearn.simulation.folder.commit_request import FINAL
+from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
+    config_to_dict,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.topology.graph import Topology
@@ -143,7 +147,7 @@ def test_every_setting_survives(tmp_path):
     assert torch.equal(read.record.initial, run.record.initial)
     assert read.record.initial.stride(0) != 0
     assert read.record.gradient_norms is None
-    assert run_io.config_from_dict(run_io.config_to_dict(config)) == config
+    assert config_from_dict(config_to_dict(config)) == config
     assert read.ledger.budget.per_owner == {"peer:1": 2.0}
 
 
@@ -275,13 +279,13 @@ def test_changed_tensors_are_refused(run):
     folder = RunFolder(run.folder)
     params = run.state.params.clone()
     params[2, 3] += 1e-6
-    folder.write_tensors(run_io.FINAL, {"params": params})
+    folder.write_tensors(FINAL, {"params": params})
     with pytest.raises(StoreCorruptError, match="params must have the digest"):
         again(run)
-    folder.write_tensors(run_io.FINAL, {"params": params[:3]})
+    folder.write_tensors(FINAL, {"params": params[:3]})
     with pytest.raises(StoreCorruptError, match=r"shape \(4, 21\), got \(3, 21\)"):
         again(run)
-    folder.write_bytes(run_io.FINAL, b"\x00" * 40)
+    folder.write_bytes(FINAL, b"\x00" * 40)
     with pytest.raises(StoreCorruptError, match="intact safetensors"):
         again(run)
 
@@ -589,7 +593,7 @@ def test_committing_what_was_made_in_memory_charges_it_too(run):
 
 
 @pytest.mark.parametrize(
-    ("stop_at", "done"), [("manifest.json", 0), (run_io.FINAL, 1), ("done.json", 1)]
+    ("stop_at", "done"), [("manifest.json", 0), (FINAL, 1), ("done.json", 1)]
 )
 def test_a_commit_that_is_interrupted_leaves_one_run_or_the_other(
     run, monkeypatch, caplog, stop_at, done
