@@ -52,6 +52,13 @@ def test_a_regression_converges_at_any_scale(model, scale):
     assert -run.history.accuracy[-1].mean() < 0.01 * test[1].var()
 
 
+def test_nesterov_keeps_the_length_of_the_default_steps():
+    usual = converging(DIGITS, "mlp").local
+    length = usual.learning_rate / (1 - usual.momentum)
+    nesterov = converging(DIGITS, "mlp", optimizer="nesterov").local
+    assert nesterov.learning_rate / (1 - 0.9) == pytest.approx(length)
+
+
 def test_no_rows_choose_the_rate():
     def dimmed(rows):
         return TensorBatch(rows.inputs / 10, rows.labels)

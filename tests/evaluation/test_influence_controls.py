@@ -11,6 +11,7 @@ from sequences.custom_protocols import register
 import dfl_unlearn as dfl
 from dfl_unlearn import evaluate, unlearn
 from dfl_unlearn.accounting.certificate import Assumption
+from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.evaluation.metrics import remaining_influence
 from dfl_unlearn.evaluation.twin.twin_outcome import twin_outcome
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING
@@ -67,6 +68,21 @@ def test_the_aligned_share_projects_on_the_original_difference(asked):
     assert 0.05 < expected < 0.95
     assert at_peers(table, ALIGNED).mean() == pytest.approx(expected, rel=1e-9)
     assert at_peers(table, ALIGNED, "before").mean() == pytest.approx(1)
+
+
+def test_the_aligned_share_includes_the_pinned_changes_of_both_worlds():
+    pinned = dfl.AtPeer(method="gradient-ascent", reentry="pinned")
+    outcome = unlearn(trained(), PEER, pinned)
+    twin = twin_outcome(outcome)
+    ours, theirs = (
+        personalized_params(each.state.params, each.personal)
+        for each in (outcome, twin)
+    )
+    assert not theirs.equal(twin.state.params)
+    before = (trained().state.params - twin.run.state.params).flatten()
+    expected = float((ours - theirs).flatten() @ before / (before @ before))
+    measured = at_peers(evaluate(outcome, ALIGNED), ALIGNED).mean()
+    assert measured == pytest.approx(expected, rel=1e-9)
 
 
 def test_the_aligned_share_has_a_sign():
