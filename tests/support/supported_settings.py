@@ -18,7 +18,11 @@ COLUMNS = (
     "server",
     "the observer sees",
 )
-OBSERVERS = {"joint": "final models", "view_joint": "all later messages"}
+OBSERVERS = {
+    "release": "one final model",
+    "joint": "final models",
+    "view_joint": "all later messages",
+}
 # Full batches, and a rate at which the rounds provably contract, as `langevin` needs.
 PRIVATE = {
     "trainer": dfl.DpGossip(rate=1.0, clip_norm=2.01, noise_multiplier=40.0),
