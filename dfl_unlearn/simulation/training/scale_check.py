@@ -5,6 +5,8 @@ forget set. The limits are root mean squares at which training on digits, or on 
 synthetic regression, began to fail.
 """
 
+import math
+
 import torch
 from torch import Tensor
 
@@ -95,7 +97,7 @@ def _gradient_grows_with_inputs(data: PeerData, model: FlatModel, size: float) -
             return float(torch.autograd.grad(loss, params)[0].norm())
 
     found = gradient_norm(inputs)
-    return found > max(_USUAL_GRADIENT, gradient_norm(inputs / size) * size**0.5)
+    return found > max(_USUAL_GRADIENT, gradient_norm(inputs / size) * math.sqrt(size))
 
 
 def _check_targets(data: PeerData, model: FlatModel, config: SimulationConfig) -> None:
