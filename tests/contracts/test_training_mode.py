@@ -49,6 +49,7 @@ ENTRIES |= {
 }
 # They take derivatives of the deterministic model, for curvature or importance...
 ONLY_MEASURE = {
+    "own-models",
     "one-shot-newton",
     "method fisher-forgetting",
     "method influence-unlearning",
@@ -57,7 +58,6 @@ ONLY_MEASURE = {
 # ...or do so first, for a Newton step, a mask of weights or adversarial inputs.
 MEASURE_FIRST = {
     "newton-fisher",
-    "own-models",
     "wu2026",
     "method boundary-shrink",
     "method dual-optim",

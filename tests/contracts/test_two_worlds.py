@@ -81,7 +81,11 @@ def same_but_for_noise(protocol, setting, one, other):
     ):
         assert torch.equal(noise, same)
         # Each is within the shift of what a network without the rows would release.
-        assert float((here - there).norm()) <= 2 * shift * (1 + 1e-9)
+        apart = (here - there).norm()
+        if getattr(protocol, "noise_placement", "") == "broadcast_correction":
+            # Its claim concerns each model plus the correction, not the correction.
+            apart = (first.state.params - second.state.params).norm(dim=1).max()
+        assert float(apart) <= 2 * shift * (1 + 1e-9)
     if first.certificate.status == "exact":
         assert torch.equal(first.state.params, second.state.params)
     return True
