@@ -27,6 +27,7 @@ from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.errors import DflUnlearnError, UnknownPeerError
 from dfl_unlearn.experiment.config_files import read_experiment, stored_experiment
 from dfl_unlearn.experiment.runner import resume_experiment, run_experiment
+from dfl_unlearn.simulation.after_requests.erased_names import ErasedNames
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.tracing.exact_influence import (
     leave_out,
@@ -432,6 +433,54 @@ def test_no_figure_or_report_takes_a_position_for_a_name(tmp_path):
     assert not re.findall(r"[Pp]eers?[ :][0-4]\b.{0,40}", page + str(result))
 
 
+@pytest.mark.long
+def test_audits_and_studies_take_names(tmp_path):
+    def measured(w):
+        request = requests(w)[3]
+        audit = dfl.audit_epsilon(w.run, request, "noisy-fine-tune", replicas=100)
+        inputs = {"topology": w.graph(), "data": w.data, "model": "logistic"}
+        study = dfl.benchmark(
+            **inputs,
+            request=w.run.resolved(request),
+            protocols=["retrain"],
+            config=CONFIG,
+            seeds=1,
+            folder=tmp_path / str(w.first_label),
+        )
+        assert f"peer {w.names[1]}" in str(study)
+        return audit.epsilon_lower, study.to_frame()["test-accuracy"].tolist()
+
+    assert measured(FAR) == measured(PLAIN)
+
+
+def test_a_stored_backdoor_is_planted_at_the_same_peer_and_class(tmp_path):
+    images = np.random.default_rng(0).integers(256, size=(60, 1, 4, 4), dtype=np.uint8)
+    np.savez(tmp_path / "rows.npz", inputs=images, labels=np.arange(60) % 3 + 1)
+    lists = {"1": range(12), "2": range(12, 40), "3": range(40, 60)}
+    data = dfl.PeerData.load(
+        "arrays",
+        3,
+        "lists",
+        dataset_options={"file": str(tmp_path / "rows.npz")},
+        lists={name: list(rows) for name, rows in lists.items()},
+    )
+    trigger = dfl.Trigger(size=1)
+    data, request = dfl.backdoored(
+        data, peer=2, target=2, fraction=0.2, trigger=trigger
+    )
+    assert (request.requester, data.backdoor.target) == (1, 1)
+    dfl.simulate("ring", data, "logistic", CONFIG, folder=tmp_path / "run")
+    assert dfl.load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()
+
+
+def test_erasure_removes_a_label_that_was_given_as_a_number():
+    data = FAR.data.without(ForgetRequest.class_(8))
+    data = replace(data, test=data.test.take(np.flatnonzero(data.test.labels != 1)))
+    forms = [{"kind": "class", "class_id": label} for label in (8, 9)]
+    erased = ErasedNames(data).in_experiment({"data": {}, "forget": forms})
+    assert erased["forget"] == [{"kind": "class", "label": "(erased)"}, forms[1]]
+
+
 def test_an_experiment_of_an_earlier_format_keeps_its_positions(tmp_path):
     (tmp_path / "graph.edges").write_text("1 2\n2 3\n3 4\n")
     table = np.column_stack([np.arange(80) % 7, np.arange(80) % 3 + 1])
@@ -463,8 +512,10 @@ def test_an_experiment_of_an_earlier_format_keeps_its_positions(tmp_path):
 TAKES_A_PEER = re.compile(r"(forget_)?peer|observers|neighbors|absent|request|links")
 ELSEWHERE = {
     # They take a request or a peer, which they resolve as those above do.
-    *("audit_epsilon", "benchmark", "tune", "ForgetRequest.graph", "PeerData.without"),
-    *("FlatModel.without", "ResolvedRequest.of"),
+    *("tune", "ForgetRequest.graph", "PeerData.without", "FlatModel.without"),
+    "ResolvedRequest.of",
+    # A long test above calls them.
+    *("audit_epsilon", "benchmark"),
     # Flower's tests have their own named topology.
     *("run_app", "AppNetwork", "AppView.of", "AppView.focused", "Gossip.arrays"),
     # They count the rows of arrays, as protocols, trainers and metrics do.
