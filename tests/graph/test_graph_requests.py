@@ -329,7 +329,7 @@ def test_guarantees_for_a_single_model_are_refused():
 @pytest.mark.parametrize(
     ("items", "words"),
     [
-        ({"nodes": [0, 33]}, "node 33 of peer 2"),
+        ({"nodes": [0, 33]}, "index 33 of peer 2"),
         ({"nodes": [34]}, "has 34 nodes"),
         ({"nodes": [2]}, "forgotten already"),
         ({"edges": [(0, 2)]}, "edges of the graph"),

@@ -87,7 +87,7 @@ def test_the_command_needs_no_data_for_the_table(tmp_path):
     assert str(run.privacy_by_peer()) in printed
 
 
-@pytest.mark.parametrize("owner", ["peer:1", "peer:99"])
+@pytest.mark.parametrize("owner", ["peer:1", "peer:carl"])
 def test_an_account_without_entries_has_no_epsilon(owner):
     budget = dfl.PrivacyBudget(epsilon_max=5)
     ledger = trained(trainer=dfl.DpGossip(epsilon=3), privacy_budget=budget).ledger

@@ -44,7 +44,7 @@ def test_the_figure_ends_in_the_values_of_the_table(asked):
     np.testing.assert_allclose(last["distance"], table[DISTANCE], rtol=1e-12)
     np.testing.assert_allclose(last["share"], table[INFLUENCE], rtol=1e-12)
     assert frame.query("series == 'retrain'")["round"].min() == (asked.round or ROUNDS)
-    assert f"({'ann' if asked.leaves else 'bob'})" in figure.caption
+    assert f"peer {'ann' if asked.leaves else 'bob'}." in figure.caption
     figure.draw_without_rendering()
     assert not clipped_or_overlapping_labels(figure)
 

@@ -9,7 +9,7 @@ from matplotlib.collections import PathCollection
 from matplotlib.colors import to_hex
 
 import dfl_unlearn as dfl
-from dfl_unlearn.errors import InvalidTypeError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.twin.course import influence_courses
 from dfl_unlearn.reporting.html.runs.influence_charts import influence_charts
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
@@ -147,8 +147,5 @@ def test_the_film_the_report_and_the_terminal_mention_the_schedule():
 
 
 def test_errors_name_the_cause_and_the_remedy():
-    for trace in track_influence, who_influenced:
-        with pytest.raises(InvalidTypeError, match=r"run\.topology\.peer_index"):
-            trace(trained(), "Oslo")
     with pytest.raises(UnsupportedRequestError, match="trained with local_layers"):
         dfl.influence(trained(1, "mlp", local_layers=("3",)), "Oslo", mode="exact")

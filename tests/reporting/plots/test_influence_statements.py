@@ -121,7 +121,7 @@ def test_a_peer_that_has_left_is_not_shown_as_unreached():
     assert trace.distance_to_uniform()[-1] == pytest.approx(expected)
     words = network_chart_texts(ResultsView.of(after), trace)["alt"]
     assert "A network of 6 peers" in words
-    assert "The last peer to reach 10 % of the uniform share 1/N was peer 6" in words
+    assert "The last peer to reach 10 % of the uniform share 1/N was peer Riga" in words
 
 
 def test_a_departed_source_counts_the_peers_that_stay():

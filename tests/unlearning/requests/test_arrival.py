@@ -101,7 +101,7 @@ def test_a_comparison_names_the_round_and_trains_up_to_it_once(monkeypatch):
     monkeypatch.setattr(arrival, "train_again", counted)
     result = dfl.compare(trained(), PEER, ["retrain", dfl.FineTune(rounds=0)])
     assert labels == [ARRIVAL]
-    assert "(bob, 10 samples) after round 5:" in result.headline
+    assert "peer bob (10 samples) after round 5:" in result.headline
     assert "(10 samples) after round 5" in str(result["retrain"])
     assert result["retrain"].reference is result["fine-tune"].reference is not None
     assert result["fine-tune"].cost.gradient_evaluations == 0
