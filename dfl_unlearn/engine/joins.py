@@ -47,7 +47,10 @@ class Join:
 
     def __repr__(self) -> str:
         """Return the peer, round and neighbours."""
-        return f"Join(peer {self.peer}, round {self.round}, neighbors {self.neighbors})"
+        roster = self.before.roster
+        peer = f"position {self.peer}" if roster.has_names else f"peer {self.peer}"
+        neighbors = tuple(map(roster.key, self.neighbors))
+        return f"Join({peer}, round {self.round}, neighbors {neighbors})"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -34,6 +34,9 @@ def describe_replicate_settings(run: TrainedRun, request: ResolvedRequest) -> st
     config = non_default_settings(run.config, always=("rounds",))
     model = run.model.recipe or {"use": f"own-{run.model.size}"}
     chosen = request.kind == "samples" and request.fraction is None
+    label: object = request.class_id
+    if request.class_id is not None and run.data.classes is not None:
+        label = run.data.classes[request.class_id]
     settings = {
         "network": run.topology.name,
         "peers": run.topology.n,
@@ -47,7 +50,7 @@ def describe_replicate_settings(run: TrainedRun, request: ResolvedRequest) -> st
         "owner": run.topology.roster.key(request.requester)
         if len(request.peers) == 1
         else None,
-        "class": request.class_id,
+        "class": label,
         "fraction": request.fraction,
         "rows": request.group_size if chosen else None,
         "normalization": request.normalization,

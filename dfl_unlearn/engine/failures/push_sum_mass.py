@@ -12,7 +12,7 @@ from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.engine.trainers.push_sum import FLOOR, PushSum
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 _log = logging.getLogger(__name__)
 
@@ -32,21 +32,22 @@ def push_sum_matrices(
 
 
 def warn_if_push_sum_mass_is_small(
-    config: SimulationConfig, schedule: TopologySchedule
+    config: SimulationConfig, topology: Topology
 ) -> None:
     """Warn before training if a small mass inflates a peer's steps in early rounds."""
     if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
         return
+    schedule = config.schedule or topology
     weights = push_sum_matrices(config, schedule, RngTree(config.public_seed))
     mass = np.ones(schedule.n)
     for t in range(min(config.rounds - 1, _LOOK_AHEAD)):
         mass = weights(t) @ mass
         if mass.min() < _LIGHT:
             _log.warning(
-                "push-sum: peer %d sends more than it receives, and after round %d "
+                "push-sum: peer %s sends more than it receives, and after round %d "
                 "its steps are %.0f times the learning rate; if training diverges or "
                 "peers disagree, use PushSum(least_mass=0.1)",
-                mass.argmin(),
+                topology.roster.label(int(mass.argmin())),
                 t + 1,
                 1 / max(mass.min(), FLOOR),
             )

@@ -43,7 +43,7 @@ from dfl_unlearn.migrations.opened.certificates import evidence_in_certificate
 from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import sketch
 from dfl_unlearn.simulation.folder.joined_peers import overwrite_forgotten_samples
-from dfl_unlearn.simulation.folder.manifest_entries import JOINS, NEXT, write_manifest
+from dfl_unlearn.simulation.folder.manifest_entries import NEXT, write_manifest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.trained_run import state_digest
 
@@ -139,7 +139,7 @@ def _execute_join(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     _remove_with_checkpoints(folder, outdated)
     copied = ("state", "personal")
     _unlink(folder, [folder.path(f"{_JOINING}/{x}.safetensors") for x in copied])
-    _log_event(folder, after, "joined", f"peer {after[JOINS][-1]['peer']}")
+    _log_event(folder, after, "joined", f"peer {after['topology']['labels'][-1]}")
     write_manifest(folder, after)
 
 
