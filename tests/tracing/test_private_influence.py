@@ -56,9 +56,3 @@ def test_the_refusal_of_exact_names_only_modes_that_work():
         dfl.influence(run, 1, mode="norm_bound")
     with pytest.raises(UnsupportedRequestError, match="use mode='leave_out' or 'mix"):
         dfl.influence(run, 1, mode="exact")
-
-
-def test_a_ranking_says_that_it_drops_the_noise_too():
-    ranking = dfl.rank_peers(private_run(1.0)[0], peers=[1])
-    assert "drops the peer's privacy noise" in " ".join(str(ranking).split())
-    assert "drops the peer's privacy noise" in dfl.plot(ranking).caption

@@ -404,7 +404,7 @@ def test_other_settings_are_refused_by_name(tmp_path):
         match=r"training\.local\.learning_rate is 0\.05 here but 0\.1 in the check",
     ):
         go_on(path, config=other)
-    with pytest.raises(ConfigMismatchError, match=r"training\.seed is 1 here but 0"):
+    with pytest.raises(ConfigMismatchError, match=r"training\.seed is 1 here but None"):
         go_on(path, config=replace(MOMENTUM, seed=1))
     with pytest.raises(ConfigMismatchError, match="rounds is 8 here but 9"):
         go_on(path, rounds=8)

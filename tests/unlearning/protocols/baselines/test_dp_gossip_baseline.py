@@ -74,7 +74,9 @@ def test_the_certificate_is_the_cost_of_the_group(run):
     assert certificate.group_size == 2
     assert (certificate.sensitivity, certificate.noise_std) == (1.0, 2.0)
     assert "all training messages are covered" in str(certificate)
-    assert {a.source for a in certificate.assumptions} == {"clipped", "proven"}
+    *of_the_proof, secret = certificate.assumptions
+    assert {a.source for a in of_the_proof} == {"clipped", "proven"}
+    assert secret.name == "secret noise"
 
 
 def test_one_record_costs_what_the_ledger_says(run):

@@ -46,7 +46,7 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 CONFIG = SimulationConfig.plain(
-    rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0
+    seed=0, rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0
 )
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 BARE = NewtonFisher(recovery_rounds=0)
@@ -540,7 +540,7 @@ def test_a_regression_in_natural_units_is_certified(protocol, unit):
     table = load_diabetes(as_frame=True, scaled=False).frame
     table["target"] *= unit
     data = PeerData.from_table(table, "target", peers=4, num_classes=0)
-    run = simulate("ring", data, "linear", rounds=20)
+    run = simulate("ring", data, "linear", rounds=20, seed=0)
     outcome = unlearn(run, ForgetRequest.samples(1, range(7)), protocol)
     assert outcome.certificate.status == "certified"
     exact = exact_minimizer(run, data.without(outcome.request)).theta
