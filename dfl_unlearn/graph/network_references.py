@@ -83,6 +83,8 @@ def _solved(run: TrainedRun, protocol: FastRetrain | NewtonFisher) -> TrainedRun
 
 
 def _trained_further(run: TrainedRun, rounds: int, rate: Rate) -> TrainedRun:
-    trial = with_learning_rate(replace(run, ledger=run.ledger.fork()), rounds, rate)
+    trial = with_learning_rate(
+        replace(run, ledger=run.ledger.fork()), run.data, rounds, rate
+    )
     state, _ = continue_training(trial, run.data, trial.state, rounds)
     return replace(run, state=state)
