@@ -62,6 +62,7 @@ class GraphData:
         names: The name of each node, kept as text; None if nodes have only indices.
         counted: Mask of the nodes from whose labels ``num_classes`` was counted; None
             if it was stated.
+        is_renumbered: Whether the given labels were numbers other than those of ``y``.
     """
 
     x: csr_array
@@ -77,6 +78,7 @@ class GraphData:
     conditions: tuple[Assumption, ...] = ()
     names: Texts | None = field(default=None, repr=False)
     counted: Mask | None = field(default=None, repr=False)
+    is_renumbered: bool = field(default=False, repr=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Check that the fields are consistent.

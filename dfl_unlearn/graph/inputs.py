@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array, eye_array
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.roster import Roster
 from dfl_unlearn.data.graph_requests import node_text
 from dfl_unlearn.data.source_records import Texts
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
@@ -189,7 +190,7 @@ def _build_graph(
 ) -> GraphData:
     """Build the graph, and report what was dropped from the input."""
     n = len(labels)
-    y, count, notes = _encode_labels(labels, classes)
+    y, order, notes = _encode_labels(labels, classes)
     edges = sorted_edges(arcs)
     if directed:
         ways = len(np.unique(arcs[arcs[:, 0] != arcs[:, 1]], axis=0))
@@ -223,7 +224,8 @@ def _build_graph(
         train=chosen[0],
         val=chosen[1],
         test=chosen[2],
-        num_classes=count,
+        num_classes=len(order),
+        is_renumbered=Roster(tuple(map(str, order))).has_integer_names,
         names=names,
         counted=y >= 0 if classes is None else None,
         name=validate.strip_control_chars(name),
@@ -233,8 +235,8 @@ def _build_graph(
 
 def _encode_labels(
     labels: NDArray[Any], classes: Iterable[Hashable] | None
-) -> tuple[NDArray[np.int64], int, list[str]]:
-    """Return labels from 0 (-1 if missing), the class count and notes on names."""
+) -> tuple[NDArray[np.int64], list[Any], list[str]]:
+    """Return labels from 0 (-1 if missing), the classes in order and notes on them."""
     from pandas import isna
 
     given = [None if isna(each) is True else each for each in labels.tolist()]
@@ -274,7 +276,7 @@ def _encode_labels(
             said[_MOST_NAMES:] = [f"{len(said) - _MOST_NAMES} more in their order"]
         notes.append(f"classes: {', '.join(said)}")
     y = np.array([numbers.get(each, -1) for each in given], dtype=np.int64)
-    return y, len(order), notes
+    return y, order, notes
 
 
 def _label_sort_key(label: Any) -> tuple[bool, float, str]:

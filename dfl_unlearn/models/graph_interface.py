@@ -55,6 +55,11 @@ class ModelOnGraph(ModelWithData):
     def graph_conditions(self) -> tuple[Assumption, ...]:
         """What a guarantee for a graph request assumes, instead of ``condition``."""
 
+    @property
+    @abstractmethod
+    def renumbers_classes(self) -> bool:
+        """Whether a class's number in the data can be another class's given label."""
+
     @abstractmethod
     def owner_mismatch(self, data: PeerData) -> str:
         """Say why a request on the data may miss its items in the graph; "" if not."""

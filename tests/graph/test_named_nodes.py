@@ -291,3 +291,17 @@ def test_a_benchmark_takes_names_of_several_owners(run, tmp_path):
     assert '"44"' in (case / "config.json").read_text()
     dfl.commit_outcome(outcome).erase()
     assert '"44"' not in (case / "config.json").read_text()
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_class_is_never_taken_for_one_with_another_label(first):
+    network = people()
+    nx.set_node_attributes(network, {k: first + k % 3 for k in network}, "group")
+    run, request = trained(network), ForgetRequest.class_(1)
+    if first:
+        with pytest.raises(UnsupportedRequestError, match=r"graph\(nodes="):
+            unlearn(run, request, "retrain")
+    else:
+        forgotten = unlearn(run, request, "retrain").request.mask(run.data)
+        nodes = run.data.store.inputs.flatten().long().numpy()[forgotten]
+        assert {int(name) % 3 for name in run.data.node_names[nodes]} == {1}

@@ -438,6 +438,11 @@ class GraphModel(ModelOnGraph):
             conditions.append(OPERATED)
         return tuple(filter(None, conditions))
 
+    @property
+    def renumbers_classes(self) -> bool:
+        """Whether a class's number in the data can be another class's given label."""
+        return self.graph.is_renumbered
+
     def owner_mismatch(self, data: PeerData) -> str:
         """Say why a request on the data may miss its items in the graph; "" if not."""
         graph, owner, names = self.graph, data.node_owner, data.node_names
