@@ -150,7 +150,6 @@ def test_links_to_headings_meet_one(path):
 def test_the_list_of_documents_has_all_of_them():
     lists = (
         ROOT / "docs" / "README.md",
-        ROOT / "docs" / "appendix.md",
         ROOT / "contributing" / "decisions" / "README.md",
     )
     listed = {

@@ -14,7 +14,6 @@ from site_reference import write_reference
 
 ROOT = Path(__file__).resolve().parents[2]
 CONTENTS = ROOT / "docs" / "README.md"
-APPENDIX = ROOT / "docs" / "appendix.md"
 EXAMPLES = ROOT / "examples"
 GALLERY = "recipes"
 _MARK = ".dfl-unlearn-site"
@@ -43,16 +42,7 @@ def gather(folder: Path, *, reuse: bool) -> None:
 
     decisions = ROOT / "contributing" / "decisions" / "README.md"
     [decided] = contents(decisions).values()
-    appended = {
-        page: title
-        for pages in contents(APPENDIX).values()
-        for page, title in pages.items()
-    }
-    menus = {
-        ROOT / "README.md": _main_menu(),
-        APPENDIX: _toctree(_entries(appended)),
-        decisions: _toctree(_entries(decided)),
-    }
+    menus = {ROOT / "README.md": _main_menu(), decisions: _toctree(_entries(decided))}
     waiting, done = {ROOT / "README.md"}, set()
     while waiting:
         page = waiting.pop()

@@ -41,7 +41,7 @@ def test_a_study_of_0_6_names_the_correction_of_its_protocol(tmp_path):
         archive.extractall(tmp_path, filter="data")
     (note,) = corrections(tmp_path / "sweep")
     assert "version 0.6.0, in which steps with assume_stationary" in note
-    assert "docs/corrections.md" in note
+    assert "new folder" in note
     printed = " ".join(str(dfl.BenchmarkResult.of(tmp_path / "sweep")).split())
     assert note in printed
 
@@ -114,14 +114,6 @@ def test_fast_retrain_of_0_7_is_noted_only_for_tiny_targets(scale, tmp_path):
     study = {"data": dfl.PeerData.from_tensors(parts, test), "model": "linear"}
     notes = noted_as_0_7(tmp_path, **study, peers=None)
     assert ["too early" in note for note in notes] == [True] * (scale < 1)
-
-
-def test_every_version_with_corrections_can_be_noted():
-    page = (HERE.parents[1] / "docs" / "corrections.md").read_text("utf-8")
-    listed = {x.split()[2] for x in page.splitlines() if x.startswith("## Version ")}
-    known = {"{}.{}.0".format(*each.last) for each in corrected_results.CORRECTIONS}
-    assert "0.6.0" in listed
-    assert listed <= known
 
 
 @pytest.mark.parametrize("trainer", ["d-sgd", "dp-gossip"])

@@ -1,4 +1,4 @@
-"""The corrections of ``docs/corrections.md`` that a stored case can be tested for.
+"""The wrong results of earlier releases that a stored case can be tested for.
 
 Those that depend on a user's files or code are listed only where the case shows that it
 may be affected, and those of stored runs that a study never makes are left out.
@@ -32,7 +32,7 @@ T = TypeVar("T", bound=Trial)
 
 CORRECTED = "corrected"
 """The start of the kinds of these notes."""
-_ADVICE = "See docs/corrections.md, and run the study again in a new folder."
+_ADVICE = "Run the sweep again in a new folder."
 _IN_EVALUATION_MODE = (
     "fast-retrain",
     "rr-du",
