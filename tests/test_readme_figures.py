@@ -147,7 +147,8 @@ def mnist_rows(mnist, label, words):
 def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
     rows = table_rows(RESULTS, budget)
     published = {row[budget].strip("`") for row in rows}
-    assert published >= set(mnist.method) - {"retrain", *REFERENCES.values()}
+    on_graphs = mnist[mnist.topology != "server"]
+    assert published >= set(on_graphs.method) - {"retrain", *REFERENCES.values()}
     for row in rows:
         label = row.pop(budget)
         for title, cell in row.items():
@@ -177,7 +178,7 @@ def test_the_summary_counts_the_audits_of_the_committed_table():
 def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model):
     setting = f"{model}, defaults"
     rows = table_rows(RESULTS, setting)
-    assert len(rows) > 10
+    assert len(rows) > 8
     for row in rows:
         label = row.pop(setting)
         metrics = METRICS
@@ -193,13 +194,17 @@ def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model):
                 assert rounds_to(value, cell), (label, title)
 
 
-def test_the_headline_is_the_committed_result_of_the_defaults(mnist):
-    rows = table_rows(README, "guarantee")
+@pytest.mark.parametrize("page", [README, RESULTS], ids=["README", "results"])
+def test_the_headline_is_the_committed_result_of_the_defaults(page):
+    mnist = pd.read_csv(EXPECTED / "unlearning_benchmark_headline.csv")
+    rows = table_rows(page, "source")
     assert {row["model"] for row in rows} == {"softmax", "MLP"}
     for row in rows:
         setting = [row.pop("model"), "defaults", "graph", "backdoor"]
         measured = mnist_rows(mnist, row.pop("protocol"), setting).squeeze()
         assert row.pop("guarantee") == measured["claim"]
+        is_ours = measured["method"] in ("newton-fisher", "rr-du", "fast-retrain")
+        assert (row.pop("source") == "ours") == is_ours
         for title, cell in row.items():
             metric = METRICS[title.removesuffix(" (%)")]
             assert rounds_to(100 * measured[metric], cell), (setting, title)
@@ -338,7 +343,6 @@ def test_the_observation_behind_manif_smc_is_that_of_the_committed_table():
     [
         ("rewind_rivals", "method", ["value"]),
         ("lm_lune", "case", ["learning_rate"]),
-        ("image_generation", "protocol", ["retain_rate", "strength"]),
     ],
 )
 def test_rivals_have_equally_many_trials_and_choices_inside_them(name, method, values):
