@@ -335,7 +335,7 @@ class Topology:
             server=self.server,
         )
 
-    @property
+    @cached_property
     def directed(self) -> bool:
         """Whether an edge carries messages in one direction only."""
         return bool(self.graph.is_directed())

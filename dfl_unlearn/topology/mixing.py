@@ -20,7 +20,7 @@ References:
 import math
 import sys
 from numbers import Real
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import networkx as nx
 import numpy as np
@@ -76,6 +76,22 @@ mixing_rules: Registry[Matrix] = Registry(
 )
 
 
+class Links(NamedTuple):
+    """The distinct off-diagonal places of an N x N matrix, sorted by row and column."""
+
+    row: NDArray[np.int64]
+    col: NDArray[np.int64]
+    n: int
+
+    @classmethod
+    def of(cls, matrix: csr_array) -> "Links":
+        """Return the off-diagonal entries of a matrix with sorted indices."""
+        n, col = matrix.shape[0], matrix.indices.astype(np.int64, copy=False)
+        row = np.repeat(np.arange(n), np.diff(matrix.indptr))
+        is_link = (row != col) & (matrix.data != 0)
+        return cls(row[is_link], col[is_link], n)
+
+
 # --- rules ----------------------------------------------------------------------
 
 
@@ -90,7 +106,11 @@ def metropolis_hastings(graph: nx.Graph) -> csr_array:
     Returns:
         W, shape ``(N, N)``.
     """
-    links = _undirected_adjacency(graph, "metropolis-hastings")
+    return metropolis_hastings_of(_undirected_adjacency(graph, "metropolis-hastings"))
+
+
+def metropolis_hastings_of(links: Links) -> csr_array:
+    """Return ``metropolis_hastings`` of edges that are listed in both directions."""
     degrees = _degrees(links)
     weights = 1.0 / (1.0 + np.maximum(degrees[links.row], degrees[links.col]))
     return _matrix_from_edge_weights(links, weights)
@@ -188,7 +208,7 @@ def uniform(graph: nx.Graph) -> csr_array:
     Raises:
         InvalidMixingMatrixError: If the weights are not doubly stochastic.
     """
-    heard = coo_array(adjacency(graph).T)
+    heard = Links.of(csr_array(adjacency_matrix(graph).T))
     degrees = _degrees(heard)
     weights = _matrix_from_edge_weights(heard, 1.0 / (1.0 + degrees[heard.row]))
     if not is_doubly_stochastic(weights):
@@ -384,7 +404,7 @@ def _edge_weights(graph: nx.Graph) -> csr_array:
     return csr_array(matrix + diags_array(np.where(rest > tolerance, rest, 0.0)))
 
 
-def _undirected_adjacency(graph: nx.Graph, rule: str) -> coo_array:
+def _undirected_adjacency(graph: nx.Graph, rule: str) -> Links:
     if graph.is_directed():
         raise TopologyError(
             f"mixing {rule!r}: must have an undirected graph, got a directed one; "
@@ -392,30 +412,33 @@ def _undirected_adjacency(graph: nx.Graph, rule: str) -> coo_array:
             "'out-degree' (any digraph, with the trainer push-sum), "
             "or drop the directions with make_undirected=True"
         )
-    return coo_array(adjacency(graph))
+    return Links.of(adjacency_matrix(graph))
 
 
-def _degrees(links: coo_array) -> NDArray[np.int64]:
-    return np.bincount(links.row, minlength=links.shape[0]).astype(np.int64)
+def _degrees(links: Links) -> NDArray[np.int64]:
+    return np.bincount(links.row, minlength=links.n).astype(np.int64)
 
 
-def _largest_degree(links: coo_array) -> int:
+def _largest_degree(links: Links) -> int:
     return int(max(1, _degrees(links).max()))
 
 
-def _constant_weight_matrix(links: coo_array, weight: float) -> csr_array:
-    return _matrix_from_edge_weights(links, np.full(links.nnz, weight))
+def _constant_weight_matrix(links: Links, weight: float) -> csr_array:
+    return _matrix_from_edge_weights(links, np.full(len(links.row), weight))
 
 
-def _matrix_from_edge_weights(
-    links: coo_array, weights: NDArray[np.float64]
-) -> csr_array:
+def _matrix_from_edge_weights(links: Links, weights: NDArray[np.float64]) -> csr_array:
     """Put weights on the edges and fill the diagonal so that rows sum to one."""
-    n = links.shape[0]
-    off = csr_array(coo_array((weights, (links.row, links.col)), shape=(n, n)))
-    rest = np.maximum(1.0 - off.sum(axis=1), 0.0)  # 1 - d (1/d) may round below zero
-    rest[rest < 1e-15] = 0.0
-    return csr_array(off + diags_array(rest))
+    peers, degrees = np.arange(links.n), _degrees(links)
+    starts, is_linked = np.cumsum(degrees) - degrees, degrees > 0
+    rest = np.ones(links.n)
+    rest[is_linked] -= np.add.reduceat(weights, starts[is_linked])
+    own = peers[rest >= 1e-15]  # 1 - d (1/d) may round to either side of zero
+    rows, columns = np.concatenate([links.row, own]), np.concatenate([links.col, own])
+    order = np.argsort(rows * links.n + columns, kind="stable")
+    values = np.concatenate([weights, rest[own]])[order]
+    pointers = np.searchsorted(rows[order], np.arange(links.n + 1))
+    return csr_array((values, columns[order], pointers), shape=(links.n, links.n))
 
 
 def _as_csr(weights: Matrix) -> csr_array:

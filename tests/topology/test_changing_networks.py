@@ -1,15 +1,24 @@
 """Networks by round against closed forms, NetworkX and plain products of matrices."""
 
 import math
-from dataclasses import dataclass
+import pickle
+from dataclasses import dataclass, replace
 
 import networkx as nx
 import numpy as np
 import pytest
 
-from dfl_unlearn import Topology, load_topology
+from dfl_unlearn import (
+    ForgetRequest,
+    PeerData,
+    Topology,
+    load_topology,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn.errors import DflUnlearnError, TopologyError
 from dfl_unlearn.topology.schedules import resolve_schedule
+from dfl_unlearn.topology.time_varying import base, epidemic, round_topology
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 from dfl_unlearn.topology.time_varying.base_k_graph import BaseGraph
 from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal, EpidemicOracle
@@ -169,3 +178,61 @@ def test_a_class_that_claims_to_keep_the_mean_is_held_to_it():
 def test_a_mistake_is_named(make, words):
     with pytest.raises(DflUnlearnError, match=words):
         make()
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        EpidemicOracle(n=8, degree=4),
+        EpidemicOracle(n=30, degree=3),
+        EpidemicLocal(n=9, degree=2),
+        EpidemicLocal(n=3, degree=2),
+        RandomMatching(n=7),
+        ListedNetworks.of(lambda t: nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), 71),
+    ],
+)
+def test_a_round_equals_the_checked_topology_of_its_graph(schedule):
+    schedule = schedule.fitted(load_topology("complete", n=schedule.n or 3), 0)
+    for t in (70, 0):
+        found = pickle.loads(pickle.dumps(schedule.at(t)))
+        checked = replace(found)
+        assert checked.fingerprint() == found.fingerprint()
+        assert checked.labels == found.labels
+        arcs = nx.to_numpy_array(found.graph) + np.eye(found.n)
+        np.testing.assert_array_equal(arcs.T > 0, found.weights.toarray() > 0)
+
+
+@pytest.mark.parametrize(("n", "degree"), [(8, 4), (5, 4), (30, 3), (10, 1)])
+def test_a_regular_graph_is_the_same_drawn_alone(n, degree, monkeypatch):
+    together = [dense(EpidemicOracle(n=n, degree=degree), t) for t in (0, 63, 65)]
+    monkeypatch.setattr(epidemic, "_ROUNDS_AT_ONCE", 1)
+    alone = [dense(EpidemicOracle(n=n, degree=degree), t) for t in (0, 63, 65)]
+    np.testing.assert_array_equal(together, alone)
+
+
+@pytest.fixture
+def drawn(monkeypatch):
+    """The rounds whose matching was drawn."""
+    rounds, network = [], RandomMatching.network
+    monkeypatch.setattr(
+        RandomMatching, "network", lambda self, t: rounds.append(t) or network(self, t)
+    )
+    return rounds
+
+
+def test_training_and_retraining_draw_a_round_once_and_build_no_graph(drawn):
+    data = PeerData.load("gaussian-classes", peers=5)
+    round_topology._graph_of.cache_clear()
+    run = simulate("ring", data, "logistic", rounds=80, schedule=RandomMatching())
+    unlearn(run, ForgetRequest.samples(1, [0]), "retrain")
+    assert sorted(drawn) == list(range(80))
+    assert round_topology._graph_of.cache_info().misses < 5  # to check the links
+
+
+def test_a_full_cache_keeps_the_first_rounds_and_the_last_two(drawn, monkeypatch):
+    schedule = RandomMatching(n=6)
+    monkeypatch.setattr(base, "_KEPT_BYTES", 4 * base._cached_bytes(schedule.at(0)))
+    for t in [*range(10), 8, 9, *range(5)]:
+        schedule.at(t)
+    assert drawn == [*range(10), 4]
+    assert not pickle.loads(pickle.dumps(schedule))._topology_cache

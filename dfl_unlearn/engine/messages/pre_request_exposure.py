@@ -5,15 +5,16 @@ peers received models that the owner's data had influenced indirectly. No epsilo
 applies to either.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dfl_unlearn.accounting.ledger.entries import observer_peers
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
+from dfl_unlearn.topology.mixing import Links
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import SimulationConfig
@@ -22,45 +23,37 @@ Sent = Mapping[str, Mapping[int, int]]
 """Owner id -> peer -> messages that the owner sent to it in training."""
 
 
-def count_messages_from(
-    schedule: TopologySchedule, owner: int, rounds: int
-) -> NDArray[np.int64]:
-    """Return the number of training messages from a peer to each peer, ``(N,)``.
-
-    In each round a peer sends one message to every neighbour that gives it a nonzero
-    weight, and none to itself. With faults this is an upper bound: messages that were
-    lost, or not sent because a peer was down, count too.
-    """
-
-    def takers(network: Topology) -> NDArray[np.int64]:
-        column: NDArray[np.float64] = network.weights[:, [owner]].toarray()[:, 0]
-        takes = np.zeros(network.n, dtype=np.int64)
-        takes[column != 0] = 1
-        takes[owner] = 0
-        return takes
-
-    if isinstance(schedule, Topology):
-        return takers(schedule) * rounds
-    counts = np.zeros(schedule.n, dtype=np.int64)
-    for t in range(rounds):
-        counts += takers(schedule.at(t))
-    return counts
-
-
 def messages_by_owner(
     schedule: TopologySchedule, owners: Iterable[str], rounds: int
 ) -> dict[str, dict[int, int]]:
     """Return the training messages of several owners, for ``PrivacyLedger.table``.
 
-    ``owners`` are ledger ids; ``"*"`` belongs to no peer and has sent nothing.
+    In each round a peer sends one message to every neighbour that gives it a nonzero
+    weight, and none to itself. With faults this is an upper bound: messages that were
+    lost, or not sent because a peer was down, count too. ``owners`` are ledger ids;
+    ``"*"`` belongs to no peer and has sent nothing.
     """
-    found: dict[str, dict[int, int]] = {}
-    for name in owners:
-        found[name] = {}
-        for owner in () if name == "*" else observer_peers(name):
-            counts = count_messages_from(schedule, owner, rounds)
-            found[name] = {int(i): int(counts[i]) for i in np.flatnonzero(counts)}
+    found: dict[str, dict[int, int]] = {name: {} for name in owners}
+    peer_of = {name: i for name in found if name != "*" for i in observer_peers(name)}
+    counts = _count_messages(schedule, list(peer_of.values()), rounds)
+    for name, peer in peer_of.items():
+        found[name] = dict(sorted(counts[peer].items()))
     return found
+
+
+def _count_messages(
+    schedule: TopologySchedule, senders: list[int], rounds: int
+) -> dict[int, Counter[int]]:
+    """Count the messages of some senders by receiver, in one pass over the rounds."""
+    counts: dict[int, Counter[int]] = {sender: Counter() for sender in senders}
+    is_counted = np.isin(np.arange(schedule.n), senders)
+    repeats = max(rounds, 1) if isinstance(schedule, Topology) else 1
+    for t in range(rounds // repeats if senders else 0):
+        takers, sources, _ = Links.of(schedule.at(t).weights)
+        arcs = np.column_stack([sources, takers])[is_counted[sources]]
+        for source, taker in arcs.tolist():
+            counts[source][taker] += repeats
+    return counts
 
 
 def training_messages_by_owner(

@@ -11,9 +11,12 @@ References:
     learning: boosting decentralized learning with randomized communication.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from dfl_unlearn._core import validate
@@ -26,12 +29,10 @@ from dfl_unlearn.topology.time_varying.base import (
     RandomNetwork,
     version_stable_permutation,
 )
-from dfl_unlearn.topology.time_varying.round_topology import (
-    Pairs,
-    topology_from_mixing_matrix,
-)
+from dfl_unlearn.topology.time_varying.round_topology import Pairs, unchecked_topology
 
 _SWITCHES = 8  # average number of switches per edge
+_EDGES_AT_ONCE, _ROUNDS_AT_ONCE = 2**12, 64  # small graphs are drawn together
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +78,20 @@ class EpidemicOracle(_EpidemicBase):
 
     def network(self, t: int) -> Pairs:
         """Return the edges of round ``t``."""
-        return _random_regular_edges(self.n, self.degree, self.draws(t))
+        self._check_peer_count_set()
+        if t not in self._drawn:
+            edges = self.n * self.degree // 2
+            count = min(max(_EDGES_AT_ONCE // edges, 1), _ROUNDS_AT_ONCE)
+            rounds = range(t - t % count, t - t % count + count)
+            streams = [self.draws(each) for each in rounds]
+            graphs = _random_regular_edges(self.n, self.degree, streams)
+            self._drawn.clear()
+            self._drawn.update(zip(rounds, graphs, strict=True))
+        return self._drawn[t].copy()
+
+    @cached_property
+    def _drawn(self) -> dict[int, Pairs]:
+        return {}
 
 
 @schedules.register("epidemic-local")
@@ -113,42 +127,61 @@ class EpidemicLocal(_EpidemicBase):
         senders = np.tile(np.arange(n), len(ahead))
         takers = (senders + ahead.ravel()) % n
         shares = 1.0 / np.bincount(takers)[takers]
-        return topology_from_mixing_matrix(
-            csr_array((shares, (takers, senders)), shape=(n, n)), "row"
+        weights = csr_array((shares, (takers, senders)), shape=(n, n))
+        arcs, reverse = np.sort([senders * n + takers, takers * n + senders])
+        return unchecked_topology(
+            weights, "row", directed=bool((arcs != reverse).any())
         )
 
 
-def _random_regular_edges(n: int, degree: int, draws: np.random.Generator) -> Pairs:
-    """Draw a regular graph by switching edges of a circulant graph and relabelling.
+def _random_regular_edges(
+    n: int, degree: int, streams: Sequence[np.random.Generator]
+) -> NDArray[np.int64]:
+    """Draw a regular graph from each of k random streams; edges ``(k, E, 2)``.
 
-    Stored runs redraw their topologies, so the result must not depend on the NetworkX
-    version. Relabelling makes every pair equally likely to be an edge.
+    It switches edges of a circulant graph, and relabels the peers, which makes every
+    pair equally likely to be an edge. Stored runs redraw their topologies, so the
+    result must not depend on the NetworkX version.
     """
+    k = len(streams)
+    graph = np.arange(k)[:, None]
     if 2 * degree >= n:  # few switches succeed in a dense graph
-        linked = np.ones((n, n), dtype=np.bool_)
-        i, j = _random_regular_edges(n, n - 1 - degree, draws).T
-        linked[i, j] = linked[j, i] = False
-        return np.argwhere(np.triu(linked, 1))
+        linked = np.ones((k, n, n), dtype=np.bool_)
+        i, j = np.moveaxis(_random_regular_edges(n, n - 1 - degree, streams), -1, 0)
+        linked[graph, i, j] = linked[graph, j, i] = False
+        return np.argwhere(np.triu(linked, 1))[:, 1:].reshape(k, -1, 2)
     # An odd degree adds n / 2 edges between opposite peers.
     lap, peer = np.divmod(np.arange(n * degree // 2), n)
     jump = np.where(lap < degree // 2, lap + 1, n // 2)
-    edges = np.column_stack([peer, (peer + jump) % n])
+    tails, heads = np.tile(peer, (k, 1)), np.tile((peer + jump) % n, (k, 1))
     if degree > 1:
         for _ in range(round(_SWITCHES / (1 - degree / n) ** 2)):
-            edges = _double_edge_swap(edges, n, draws)
-    return np.asarray(version_stable_permutation(n, draws)[edges])
+            tails, heads = _double_edge_swap(tails, heads, n, streams)
+    labels = np.array([version_stable_permutation(n, draws) for draws in streams])
+    return np.stack([labels[graph, tails], labels[graph, heads]], axis=-1)
 
 
-def _double_edge_swap(edges: Pairs, n: int, draws: np.random.Generator) -> Pairs:
-    """Pair up edges and replace a-b, c-d by a-d, c-b if the graph stays simple."""
-    count, half = len(edges), len(edges) // 2
-    edges = edges[version_stable_permutation(count, draws)]
-    tails, heads = np.where(draws.random(count) < 0.5, edges.T, edges.T[::-1])
+def _double_edge_swap(
+    tails: NDArray[np.int64],
+    heads: NDArray[np.int64],
+    n: int,
+    streams: Sequence[np.random.Generator],
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Pair up edges and replace a-b, c-d by a-d, c-b if the graph stays simple.
+
+    ``tails`` and ``heads`` are the ends of the edges of k graphs, ``(k, E)`` each.
+    """
+    k, count = tails.shape
+    graph, half = np.arange(k)[:, None], count // 2
+    uniforms = np.array([draws.random((2, count)) for draws in streams])
+    order = np.argsort(uniforms[:, 0], kind="stable") + graph * count
+    one, other = tails.take(order), heads.take(order)
+    tails, heads = np.where(uniforms[:, 1] < 0.5, (one, other), (other, one))
     partner = np.arange(count)
     partner[:half] += half
     partner[half : 2 * half] -= half
-    ends = np.stack([heads, heads[partner]])
-    keys = (np.minimum(tails, ends) * n + np.maximum(tails, ends)).ravel()
-    _, which, times = np.unique(keys, return_inverse=True, return_counts=True)
-    new = (times[which[count:]] == 1) & (tails != ends[1])
-    return np.column_stack([tails, np.where(new & new[partner], ends[1], heads)])
+    ends = np.stack([heads, heads[:, partner]])
+    keys = (graph * n + np.minimum(tails, ends)) * n + np.maximum(tails, ends)
+    _, which, times = np.unique(keys.ravel(), return_inverse=True, return_counts=True)
+    new = (times[which].reshape(keys.shape)[1] == 1) & (tails != ends[1])
+    return tails, np.where(new & new[:, partner], ends[1], heads)

@@ -1,6 +1,7 @@
 """The possibly disconnected topology of one round, built from edges or weights."""
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 import networkx as nx
@@ -12,15 +13,27 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidTypeError, TopologyError, UnknownPeerError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import (
+    Links,
     Stochastic,
     has_fractional_weights,
-    metropolis_hastings,
+    metropolis_hastings_of,
     out_degree,
     stochastic_kind,
 )
+from dfl_unlearn.topology.simple_graph import check_graph_size
 
 Pairs: TypeAlias = NDArray[np.int64]
 Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[Any]
+
+
+class RoundTopology(Topology):
+    """A topology that builds its NetworkX graph on demand, as a round needs none."""
+
+    def __getattr__(self, name: str) -> nx.Graph:
+        """Return the ``graph``, which only the last few topologies keep."""
+        if name != "graph":
+            raise AttributeError(name)
+        return _graph_of(self)
 
 
 def as_edge_array(given: Any, n: int, where: str) -> Pairs:
@@ -55,10 +68,42 @@ def as_edge_array(given: Any, n: int, where: str) -> Pairs:
 
 def topology_from_edges(pairs: Pairs, n: int, *, directed: bool = False) -> Topology:
     """Build a topology with Metropolis-Hastings weights, or out-degree if directed."""
-    graph = _frozen_graph(pairs, n, directed)
-    weights = out_degree(graph) if directed else metropolis_hastings(graph)
-    kind = stochastic_kind(weights) if directed else "doubly"
-    return Topology(graph=graph, weights=weights, stochastic=kind, connected=False)
+    if directed:
+        weights = out_degree(_frozen_graph(pairs, n, directed))
+        weights.sort_indices()
+        return unchecked_topology(weights, stochastic_kind(weights), directed=True)
+    i, j = pairs.T
+    rows, columns = np.divmod(np.unique(np.concatenate([i * n + j, j * n + i])), n)
+    weights = metropolis_hastings_of(Links(rows, columns, n))
+    return unchecked_topology(weights, "doubly", directed=False)
+
+
+def unchecked_topology(
+    weights: csr_array, stochastic: Stochastic, *, directed: bool
+) -> Topology:
+    """Return the topology of a mixing matrix that is valid by construction.
+
+    It must have sorted indices and no stored zeros. Building and checking a graph would
+    take longer than a round of training.
+    """
+    links = Links.of(weights)
+    if directed:  # from the sender to the peer that gives it a weight
+        order = np.argsort(links.col, kind="stable")
+        edges = np.column_stack([links.col, links.row])[order]
+    else:
+        edges = np.column_stack([links.row, links.col])[links.row < links.col]
+    check_graph_size(links.n, len(edges))
+    topology = object.__new__(RoundTopology)
+    vars(topology).update(
+        weights=weights,
+        labels=_numbers_as_labels(links.n),
+        stochastic=stochastic,
+        connected=False,
+        options={},
+        directed=directed,
+        edges=edges,
+    )
+    return topology
 
 
 def topology_from_mixing_matrix(
@@ -79,6 +124,16 @@ def topology_from_mixing_matrix(
 def is_directed_input(given: Network) -> bool:
     """Return whether the input is a directed graph; plain pairs are undirected."""
     return isinstance(given, nx.DiGraph)
+
+
+@lru_cache(maxsize=1)
+def _numbers_as_labels(n: int) -> tuple[str, ...]:
+    return tuple(map(str, range(n)))
+
+
+@lru_cache(maxsize=4)
+def _graph_of(topology: Topology) -> nx.Graph:
+    return _frozen_graph(topology.edges, topology.n, topology.directed)
 
 
 def _frozen_graph(pairs: Pairs, n: int, directed: bool) -> nx.Graph:

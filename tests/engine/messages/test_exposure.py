@@ -8,10 +8,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.pre_request_exposure import (
-    count_messages_from,
-    messages_by_owner,
-)
+from dfl_unlearn.engine.messages.pre_request_exposure import messages_by_owner
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
@@ -41,21 +38,19 @@ def test_counts_are_those_of_gossip_rounds_over_edges():
     counts = np.zeros((4, 4), dtype=int)
     for message in transport.log:
         counts[message.source, message.target] += 1
-    for owner in range(4):
-        np.testing.assert_array_equal(
-            count_messages_from(topology, owner, rounds), counts[owner]
-        )
+    found = messages_by_owner(topology, [f"peer:{i}" for i in range(4)], rounds)
+    for sent, row in zip(found.values(), counts, strict=True):
+        assert sent == {taker: row[taker] for taker in np.flatnonzero(row)}
 
 
 def test_a_schedule_is_followed_round_by_round():
-    assert count_messages_from(PATHS, 1, 5).tolist() == [5, 0, 3]
-    assert count_messages_from(PATHS, 0, 5).tolist() == [0, 5, 2]
-    assert count_messages_from(Constant(topology=path4()), 0, 5).tolist() == [
-        0,
-        5,
-        0,
-        0,
-    ]
+    assert messages_by_owner(PATHS, ("peer:1", "peer:0"), 5) == {
+        "peer:1": {0: 5, 2: 3},
+        "peer:0": {1: 5, 2: 2},
+    }
+    constant = Constant(topology=path4())
+    assert messages_by_owner(constant, ["peer:0"], 5) == {"peer:0": {1: 5}}
+    assert messages_by_owner(path4(), ["peer:0"], 0) == {"peer:0": {}}
 
 
 def test_owners_by_name_and_everyone():
