@@ -40,7 +40,6 @@ KernelName = Literal[
     "auto",
     "probe",
     "stacked",
-    "convolutional",
     "compiled",
     "vmap",
     "loop",
@@ -368,8 +367,8 @@ class SimulationConfig:
     variables. ``probe`` times all applicable kernels before the first round and stores
     the name of the fastest in ``kernel``, so two such runs may differ in the last bits.
     ``dfl_unlearn/engine/kernels/selection.py`` has the full rules, and describes
-    ``stacked``, ``convolutional``, ``vmap``, ``recurrent``, ``attention``,
-    ``channels-last``, ``ghost`` and ``subgraph``.
+    ``stacked``, ``vmap``, ``recurrent``, ``attention``, ``channels-last``, ``ghost``
+    and ``subgraph``.
 
     **Threads.** The ``compiled`` kernel divides the peers among the threads, 16 at a
     time, which affects no parameter. ``loop`` and ``channels-last`` divide each large

@@ -46,6 +46,7 @@ def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     recipe = stored["data"]["recipe"]
     if not recipe or recipe["dataset"] in _TABLES or recipe["partition"] == "lists":
         manifest["info"] = stored["info"] | {UNSTATED_READING: True}
+    manifest["info"] = _info(manifest["info"])
     if coming := stored.get("next"):  # an interrupted commit
         manifest["next"] = upgraded_manifest(coming | {"format": stored["format"]})
         if "commit" in coming:
@@ -62,7 +63,23 @@ def upgraded_checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
 
 def _training(stored: dict[str, Any]) -> dict[str, Any]:
     """State the settings of training that were omitted."""
-    return {"faults": {"models": []}, "clock": {}} | stored
+    return {"faults": {"models": []}, "clock": {}} | with_present_kernel(stored)
+
+
+def with_present_kernel(table: dict[str, Any]) -> dict[str, Any]:
+    """Return a table that names ``loop`` for the deleted kernel ``convolutional``."""
+    is_deleted = table.get("kernel") == "convolutional"
+    return table | {"kernel": "loop"} if is_deleted else table
+
+
+def _info(stored: dict[str, Any]) -> dict[str, Any]:
+    """Replace a deleted kernel; the new one rounds as another platform would."""
+    recorded = stored.get("arithmetic", {})
+    arithmetic = with_present_kernel(recorded)
+    if arithmetic == recorded:
+        return stored
+    platforms = sorted({*stored.get("platforms", ()), "unknown"})
+    return stored | {"arithmetic": arithmetic, "platforms": platforms}
 
 
 def _rules(stored: dict[str, Any]) -> set[str]:

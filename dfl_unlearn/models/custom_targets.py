@@ -118,7 +118,7 @@ def with_own_score(
     scored = copy.copy(model)
     if loss is not model._loss:
         scored._loss, scored.loss_name, scored._tried = loss, "custom", None
-        scored.structure = scored.convolutions = scored.one_output = None
+        scored.structure, scored.is_plain_cnn, scored.one_output = None, False, None
     check_shapes(scored, inputs, 0)
     params = scored.init(RngTree(0)).float()
     with torch.no_grad():

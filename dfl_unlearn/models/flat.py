@@ -104,7 +104,7 @@ from dfl_unlearn.models.modules.validation import (
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
 from dfl_unlearn.models.sequential.batched_prediction import peer_outputs_on_same_inputs
 from dfl_unlearn.models.sequential.convex_loss_constants import convex_constants
-from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
+from dfl_unlearn.models.sequential.convnet_recognition import is_plain_cnn
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearLayer,
     LinearStack,
@@ -191,7 +191,7 @@ class FlatModel:
             model; None for custom modules.
         structure: The layers, if the module is a stack of linear layers and ReLUs with
             a built-in loss; else None.
-        convolutions: The same for convolutions with max-pooling and linear layers.
+        is_plain_cnn: Whether convolutions with max-pooling precede such layers.
         feature_layer: Name of the layer whose input is the feature vector, or None.
         drops: Whether it has dropout, which is active only in training steps.
         random: Whether the dropout comes from torch or from the module's own code, or
@@ -313,9 +313,7 @@ class FlatModel:
         self.structure = recognize_linear_stack(
             self._module, self.segments, self.loss_name
         )
-        self.convolutions = recognize_conv_stack(
-            self._module, self.segments, self.loss_name
-        )
+        self.is_plain_cnn = is_plain_cnn(self._module, self.segments, self.loss_name)
         self.feature_layer = _feature_layer(self._module, feature_layer)
         parts = self._module.modules()
         self.drops = any(isinstance(part, Dropout) and part.rate for part in parts)
@@ -595,7 +593,8 @@ class FlatModel:
             )
             found._linear = stack is not None and len(stack.layers) == 1
         found.label_columns, found.label_loss, found.loss_name = count, loss, "custom"
-        found.structure = found.convolutions = found.one_output = found._tried = None
+        found.structure = found.one_output = found._tried = None
+        found.is_plain_cnn = False
         return found
 
     def with_output_meaning(self, meaning: Meaning) -> "FlatModel":

@@ -71,7 +71,7 @@ def trace_training_step(model: FlatModel, shape: tuple[int, ...]) -> LayerProgra
 @torch.inference_mode(False)
 @torch.enable_grad()
 def _trace_and_validate(model: FlatModel, shape: tuple[int, ...]) -> LayerProgram:
-    if type(model) is not FlatModel and not (model.structure or model.convolutions):
+    if type(model) is not FlatModel and not (model.structure or model.is_plain_cnn):
         raise UnsupportedOperation(f"the class {type(model).__name__}")
     if model.loss_name == "custom" and not model.has_plain_nll_loss:
         raise UnsupportedOperation("a custom loss")

@@ -83,7 +83,7 @@ class LinearizationPoint:
         for layer in self.module.modules():
             if isinstance(layer, Dropout):
                 layer.rate = 0.0
-        known = network.structure is not None or network.convolutions is not None
+        known = network.structure is not None or network.is_plain_cnn
         self.products = layerwise_jvp if known else forward_mode_jvp
         self.norms = JacobianNorms(self.module, batched=known)
 

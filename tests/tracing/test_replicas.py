@@ -171,3 +171,18 @@ def test_progress_counts_every_replica():
     retrain_replicas_from_scratch(run, trees(5), block=2, progress=seen.append)
     assert seen == [2, 2, 1]
     assert np.sum(seen) == 5
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("batch_size", [4, None])
+def test_replicas_with_planned_batches_are_the_single_trainings(batch_size):
+    data, some = blobs(SIZES), trees(3)
+    local = LocalSteps(steps=3, batch_size=batch_size, learning_rate=0.05)
+    config = SimulationConfig.plain(rounds=2, local=local, kernel="compiled")
+    run = simulate("ring", data, "logistic", replace(config, block_peers=3))
+    kept = data.without(ForgetRequest.samples(5, [0, 7]))
+    starts = run.state.params.expand(len(some), -1, -1)
+    together = continue_replicas(run, kept, starts, 12, some).params
+    for tree, params in zip(some, together, strict=True):
+        alone, _ = continue_training(replace(run, rng=tree), kept, run.state, 12)
+        assert params.equal(alone.params)

@@ -22,7 +22,6 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
-from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient
 from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
 from dfl_unlearn.models.flat import FlatModel
@@ -84,7 +83,6 @@ def spy(owner, name):
         ("logistic", "auto", (StackedKernel, "_forward")),
         ("mlp", "auto", (StackedKernel, "_forward")),
         (sigmoids, "auto", (StackedKernel, "_forward")),
-        ("small-cnn", "convolutional", (ConvolutionGradient, "__call__")),
         (cnn, "loop", (ModuleGradient, "__call__")),
         (cnn, "channels-last", (ChannelsLastGradient, "_outputs")),
         pytest.param(

@@ -111,12 +111,12 @@ class EventQueue:
         entries = []
         for time, _, insists, event in self.entries:
             model = event.model or nothing
-            numbers = [time, insists, *event[:4], model.row, *model.ages]
-            entries.append(np.array(numbers, dtype=np.float64))
+            entries.append([time, insists, *event[:4], model.row, *model.ages])
         head = torch.tensor([*self._stamp, len(entries)], dtype=torch.float64)
         table = [head.expand(len(ages), -1)]
         if entries:
-            table.append(pack_into_slot(entries, self._members, len(ages)))
+            rows = np.array(entries, dtype=np.float64)
+            table.append(pack_into_slot(rows, self._members, len(ages)))
         return found | {AGENDA: torch.cat(table, dim=1)}
 
     def _restore_events(self, table: NDArray[np.float64]) -> None:
@@ -133,12 +133,12 @@ class EventQueue:
         self.carried, self.fresh = len(models) - 1, False
 
 
-def pack_into_slot(rows: Sequence[Row], members: Sequence[int], n: int) -> Tensor:
-    """Pack M >= 1 vectors into a slot of N rows, skipping peers that have left."""
+def pack_into_slot(rows: Row, members: Sequence[int], n: int) -> Tensor:
+    """Pack M >= 1 rows into a slot of N rows, skipping peers that have left."""
     each = -(-len(rows) // len(members))
-    slot = np.zeros((n, each, len(rows[0])), dtype=rows[0].dtype)
-    for k, row in enumerate(rows):
-        slot[members[k // each], k % each] = row
+    slot = np.zeros((n, each, rows.shape[1]), dtype=rows.dtype)
+    member, place = np.divmod(np.arange(len(rows)), each)
+    slot[np.asarray(members)[member], place] = rows
     return torch.from_numpy(slot.reshape(n, -1))
 
 
@@ -146,7 +146,7 @@ def pack_in_flight_models(
     rows: Sequence[Row], members: Sequence[int], n: int
 ) -> dict[str, Tensor]:
     """Return the slot of the in-flight or waiting models, if there are any."""
-    return {CARRIED: pack_into_slot(rows, members, n)} if rows else {}
+    return {CARRIED: pack_into_slot(np.array(rows), members, n)} if rows else {}
 
 
 def unpack_in_flight_models(

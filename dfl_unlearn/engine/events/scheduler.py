@@ -99,6 +99,10 @@ class EventPlanner:
         self._links = RoundEdges(setup.schedule.at(t), None)
         parts = self._trainer.model_parts
         self._columns = [slice(k, None, parts) for k in range(parts)] + [slice(None)]
+        self._payloads = [  # bytes of each part
+            len(range(setup.model.size)[part]) * config.item_size
+            for part in self._columns
+        ]
         self.timing = EventTiming(setup, self._trainer.period_s)
         self.members: Sequence[int] = self._links.topology.members.tolist()
         self.agenda = EventQueue(
@@ -262,9 +266,7 @@ class EventPlanner:
         self._require_edge(source, target)
         nbytes = HEADER_BYTES
         if model is not None:
-            columns = self._columns[WHOLE if whole else part]
-            numbers = len(range(*columns.indices(self._setup.model.size)))
-            nbytes += numbers * self._setup.config.item_size
+            nbytes += self._payloads[WHOLE if whole else part]
         late, due = self._links.delay(source, target, self._counts), math.inf
         if late is not None:
             leaves = max(self._now, self.agenda.busy[source])

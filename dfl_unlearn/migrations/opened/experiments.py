@@ -13,6 +13,7 @@ from dfl_unlearn.migrations.data_options import (
     list_options,
     table_options,
 )
+from dfl_unlearn.migrations.manifests import with_present_kernel
 from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.migrations.settings import (
     Owners,
@@ -46,6 +47,8 @@ def upgraded_experiment(stored: Table) -> dict[str, Any]:
         found["topology"] = {"order": "name", **graph}
     if isinstance(data, dict):
         found["data"] = _data_section(data, is_first)
+    if isinstance(found.get("training"), dict):
+        found["training"] = with_present_kernel(found["training"])
     return {**restated(found, "", _OWNERS, is_first=is_first), "format": RELEASE}
 
 

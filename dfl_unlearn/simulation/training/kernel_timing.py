@@ -46,7 +46,6 @@ def with_fastest_kernel(
     seconds = {loop: _time_kernel(data, model, replace(config, kernel=loop))}
     others: tuple[KernelName, ...] = (
         "stacked",
-        "convolutional",
         "compiled",
         "vmap",
         "ghost",

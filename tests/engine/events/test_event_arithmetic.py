@@ -4,8 +4,9 @@ import math
 
 import numpy as np
 import pytest
+from networks import blobs, needs_a_compiler
 
-from dfl_unlearn import ForgetRequest
+from dfl_unlearn import ForgetRequest, LocalSteps, simulate
 from dfl_unlearn.engine.events.influence_through_merges import mixing_weights_of_sources
 from dfl_unlearn.engine.events.local_steps import TurnExecutor
 from dfl_unlearn.engine.events.round_operations import LocalTurn
@@ -217,3 +218,19 @@ def test_a_peer_takes_each_row_once_in_an_epoch_whoever_works_beside_it():
 def test_divergence_is_named():
     with pytest.raises(NumericalError, match=r"peer \d became non-finite"):
         trained(AsyncGossip(), local={"learning_rate": 1e200})
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("amount", [{"steps": 5}, {"epochs": 2}])
+def test_merged_chunks_give_the_bits_of_small_ones(amount, monkeypatch):
+    data = blobs([5, 9, 17, 3, 8, 30, 12, 7])
+    local = LocalSteps(batch_size=4, momentum=0.5, **amount)
+    settings = {"trainer": "async-gossip", "kernel": "compiled", "chunk_peers": 2}
+
+    def digest():
+        run = simulate("ring", data, "logistic", rounds=4, local=local, **settings)
+        return run.digest
+
+    merged = digest()
+    monkeypatch.setattr(TurnExecutor, "_is_independent_of_chunks", False)
+    assert digest() == merged

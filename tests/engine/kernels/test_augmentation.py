@@ -121,7 +121,7 @@ def test_a_step_descends_on_the_augmented_batch():
     [
         ("mlp", "stacked", {}),
         ("mlp", "vmap", {"momentum": 0.5}),
-        ("lenet5", "convolutional", {}),
+        ("lenet5", "loop", {}),
         pytest.param(
             "lenet5", "compiled", {"steps": 1, "epochs": 1}, marks=needs_a_compiler
         ),

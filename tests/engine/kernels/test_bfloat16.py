@@ -186,7 +186,7 @@ def test_only_bfloat16_is_stored():
         ({"local": LocalSteps(clip_norm=1.0)}, "per-sample clipping"),
         *(
             ({"kernel": name}, f"kernel='{name}'")
-            for name in ("compiled", "stacked", "convolutional", "vmap", "attention")
+            for name in ("compiled", "stacked", "vmap", "attention")
         ),
     ],
 )

@@ -1,4 +1,6 @@
-"""The hand-written gradients of convolutional networks against autograd."""
+"""The compiled gradients of convolutional networks against autograd."""
+
+import math
 
 import numpy as np
 import pytest
@@ -8,7 +10,6 @@ from torch import nn
 
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiled import CompiledKernel
-from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layer_tracer import trace_training_step
@@ -66,15 +67,9 @@ MODELS = {
 }
 
 
-def written_out(model):
-    gradient = ConvolutionGradient(model.convolutions, torch.float64)
-
-    def gradients(params, x, y, w):
-        out = torch.empty_like(params)
-        told = [gradient(*one) for one in zip(params, x, y, w, out, strict=True)]
-        return torch.tensor(told, dtype=torch.float64), out
-
-    return gradients
+def image_of(model):
+    reshape = model._module[0]
+    return reshape.shape if hasattr(reshape, "shape") else reshape.unflattened_size
 
 
 def compiled(model):
@@ -98,18 +93,16 @@ def compiled(model):
     return gradients
 
 
-WAYS = [written_out, pytest.param(compiled, marks=needs_a_compiler)]
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("way", WAYS)
+@needs_a_compiler
 @pytest.mark.parametrize("name", MODELS)
-def test_gradients_are_those_of_autograd(name, way):
+def test_gradients_are_those_of_autograd(name):
     module, loss = MODELS[name]
     model = FlatModel.from_module(module(), loss, start="fresh")
-    kernel = way(model)
+    kernel = compiled(model)
     draw = torch.Generator().manual_seed(0)
-    size = int(torch.tensor(model.convolutions.image).prod())
+    assert model.is_plain_cnn
+    size = math.prod(image_of(model))
     for rows in (5, 2, 5):  # buffers are used again
         params = torch.stack([model.init(RngTree(i)) for i in range(3)]).double()
         x = torch.randn((3, rows, size), generator=draw, dtype=torch.float64)
@@ -124,14 +117,14 @@ def test_gradients_are_those_of_autograd(name, way):
             torch.testing.assert_close(gradients[i], gradient, rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_equal_places_in_a_window_are_told_apart_as_torch_does(way):
+@needs_a_compiler
+def test_equal_places_in_a_window_are_told_apart_as_torch_does():
     model = models.build("small-cnn", input_shape=(8, 8), num_classes=3)
     params = model.init(RngTree(1)).double()
     flat = torch.zeros((1, 4, 8, 8), dtype=torch.float64)  # all sums are the bias
     flat[0, 0, :4] = 1.0
     y, w = torch.tensor([[0, 1, 2, 0]]), torch.full((1, 4), 0.25, dtype=torch.float64)
-    _, found = way(model)(params[None], flat, y, w)
+    _, found = compiled(model)(params[None], flat, y, w)
     row = params.clone().requires_grad_()
     loss = model.sample_losses(row, (flat[0], y[0])) @ w[0]
     (expected,) = torch.autograd.grad(loss, row)
@@ -161,8 +154,6 @@ def test_equal_places_in_a_window_are_told_apart_as_torch_does(way):
     ],
     ids=["no reshape", "stride", "average"],
 )
-def test_other_layers_are_left_to_autograd(module):
-    assert (
-        FlatModel.from_module(module, "cross-entropy", start="fresh").convolutions
-        is None
-    )
+def test_other_layers_make_no_plain_cnn(module):
+    model = FlatModel.from_module(module, "cross-entropy", start="fresh")
+    assert not model.is_plain_cnn

@@ -73,9 +73,10 @@ def kernel_of(run):
     ("model", "small", "large", "without_a_compiler"),
     [
         (zoo("logistic"), "stacked", "compiled", "stacked"),
-        (zoo("mlp", hidden=(1024, 1024)), "stacked", "stacked", "stacked"),
+        (zoo("mlp", hidden=(1024, 1024)), "compiled", "compiled", "stacked"),
+        (zoo("mlp", hidden=(2048, 2048)), "stacked", "stacked", "stacked"),
         (zoo("mlp", hidden=(10, 256)), "stacked", "stacked", "stacked"),
-        (zoo("small-cnn"), "convolutional", "compiled", "convolutional"),
+        (zoo("small-cnn"), "loop", "compiled", "channels-last"),
         (zoo("resnet8", width=8), "loop", "compiled", "loop"),
         (zoo("mlp", smooth=True), "loop", "compiled", "vmap"),
         (own(nn.Linear(64, 10), nn.Tanh()), "loop", "compiled", "stacked"),

@@ -122,9 +122,9 @@ def test_the_stacked_kernel_is_descent_peer_by_peer(kind, setting):
 @pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_the_convolutional_kernel_is_descent_peer_by_peer(setting):
+def test_a_small_cnn_is_trained_by_descent_peer_by_peer(setting):
     run, expected = runs("cnn", "auto", SETTINGS[setting])
-    assert run.info["arithmetic"]["kernel"] == "convolutional"
+    assert run.info["arithmetic"]["kernel"] == "loop"
     agree(run.state.params, expected)
 
 
@@ -309,7 +309,7 @@ def test_the_kernel_follows_from_the_structure_alone():
     resnet = models.build("resnet8", input_shape=(8, 8), num_classes=3)
     assert (
         requested_or_default_kernel(cnn_model, SimulationConfig.plain(kernel="auto"))
-        == "convolutional"
+        == "loop"
     )
     assert (
         requested_or_default_kernel(resnet, SimulationConfig.plain(kernel="auto"))
@@ -321,10 +321,6 @@ def test_the_kernel_follows_from_the_structure_alone():
     )
     with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'stacked'"):
         requested_or_default_kernel(cnn_model, SimulationConfig.plain(kernel="stacked"))
-    with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'convolutional'"):
-        requested_or_default_kernel(
-            mlp_model, SimulationConfig.plain(kernel="convolutional")
-        )
 
 
 def test_the_scales_of_the_peers_average_to_one():

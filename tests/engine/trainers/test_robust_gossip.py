@@ -19,7 +19,7 @@ from dfl_unlearn.engine.failures.plan import (
 )
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import ReceivedMessages
-from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
+from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip, _sort_elementwise
 from dfl_unlearn.errors import InvalidArgumentError
 
 RULES = ("median", "trimmed-mean", "krum", "multi-krum", "clipped", "balance")
@@ -134,3 +134,10 @@ def test_settings_without_a_meaning_are_refused():
         RobustGossip(radius=2)
     with pytest.raises(InvalidArgumentError, match="got 'push_sum'"):
         trained(RobustGossip(), faults=FaultPlan(weight_policy="push_sum"))
+
+
+@pytest.mark.parametrize("columns", [3, 2000], ids=["one call", "sorting network"])
+def test_short_and_long_rows_are_sorted_alike(columns):
+    rows = torch.randn(5, 2, columns, generator=torch.Generator().manual_seed(0))
+    rows[0, 0, 0], rows[3, 1, 1] = torch.inf, -torch.inf
+    assert torch.stack(_sort_elementwise(list(rows))).equal(rows.sort(dim=0).values)
