@@ -35,6 +35,15 @@ class Screening:
         max_utility_drop: Maximum drop in mean test accuracy, as a fraction; a larger
             one holds the outcome for review. Ignored for regression or without test
             data.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, Screening
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=5)
+        >>> request = ForgetRequest.samples(1, [0])
+        >>> unlearn(run, request, "retrain", screening=Screening()).status
+        'complete'
     """
 
     max_share: float | None = 0.1

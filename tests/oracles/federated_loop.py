@@ -8,7 +8,7 @@
   or concurrently with them.
 
 These papers define neither weights on gradients nor FedAvg's weights in gossip. Both
-follow docs/glossary.md and docs/training.md.
+follow docs/derivations.md and docs/training.md.
 """
 
 import copy
