@@ -357,6 +357,7 @@ def files_and_flags(w, tmp):
             "backdoor": {"peer": w.names[4], "target": 0, "fraction": 0.1},
         },
         "training": {
+            "converge": False,
             "rounds": 1,
             "faults": {"models": [{"use": "label-flip", "peers": [w.names[2]]}]},
         },
@@ -489,6 +490,7 @@ def test_an_experiment_of_an_earlier_format_keeps_its_positions(tmp_path):
         "topology": {"use": str(tmp_path / "graph.edges")},
         "data": {"use": "table", "file": str(tmp_path / "rows.csv"), "label": "y"},
         "training": {
+            "converge": False,
             "rounds": 1,
             "faults": {"models": [{"use": "sign-flip", "peers": [4]}]},
         },

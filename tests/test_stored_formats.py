@@ -143,7 +143,7 @@ def experiment():
             "name": "kept",
             "topology": {"use": "files/ring.edges"},
             "data": {"use": "arrays", "file": "files/rows.npz"},
-            "training": {"rounds": 4},
+            "training": {"converge": False, "rounds": 4},
             "execution": {"checkpoint_every": 1},
             "forget": [{"kind": "samples", "peer": 2, "fraction": 0.3}],
             "unlearning": [{"use": "fine-tune", "rounds": 1}],
@@ -191,7 +191,9 @@ def test_labels_of_a_run_of_version_0_1_0_mean_what_they_meant(project):
     np.savez("files/rows.npz", inputs=rows, labels=np.arange(60) % 3 + 1)
     options = {"file": "files/rows.npz", "num_classes": 4}
     data = PeerData.load("arrays", peers=4, dataset_options=options)
-    run = simulate("ring", data, "logistic", SimulationConfig(rounds=2), folder="old")
+    run = simulate(
+        "ring", data, "logistic", SimulationConfig.plain(rounds=2), folder="old"
+    )
     manifest = json.loads((project / "old/manifest.json").read_text())
     del manifest["data"]["about"], manifest["data"]["places"], manifest["formats"]
     del manifest["data"]["recipe"]["dataset_options"]["num_classes"]
@@ -257,7 +259,9 @@ def test_a_run_with_several_backdoors_plants_them_again(tmp_path):
 def test_missing_arrays_are_described(tmp_path):
     rows = (np.zeros((6, 3), "float32"), np.arange(6) % 2)
     data = PeerData.from_tensors([rows, rows], test=rows, name="clinics")
-    simulate("path", data, "logistic", SimulationConfig(rounds=1), folder=tmp_path)
+    simulate(
+        "path", data, "logistic", SimulationConfig.plain(rounds=1), folder=tmp_path
+    )
     words = r"'clinics', 12 samples of shape \(3,\) at 2 peers, which are not stored"
     with pytest.raises(MissingInputError, match=words):
         load_run(tmp_path)
@@ -265,7 +269,9 @@ def test_missing_arrays_are_described(tmp_path):
 
 def test_a_folder_of_a_later_format_is_refused(tmp_path):
     data = PeerData.load("gaussian-classes", peers=2)
-    simulate("path", data, "logistic", SimulationConfig(rounds=1), folder=tmp_path)
+    simulate(
+        "path", data, "logistic", SimulationConfig.plain(rounds=1), folder=tmp_path
+    )
     manifest = json.loads((tmp_path / "manifest.json").read_text())
     manifest["formats"]["results.jsonl"] = 9
     (tmp_path / "manifest.json").write_text(json.dumps(manifest))
