@@ -347,9 +347,11 @@ def test_one_private_file_holds_the_secret_until_it_is_erased(tmp_path, caplog):
     assert files_with(old, tmp_path) == []
     new = dfl.load_run(run.folder).rng.secret
     assert run.train(1).rng.secret == new  # the object still had the old one
-    run.erase()
     assert files_with(new, tmp_path) == [file]
-    assert files_with(old, tmp_path) == []
+    run = dfl.load_run(run.folder)
+    dfl.unlearn(run, dfl.ForgetRequest.samples(0, [0]), "fine-tune", folder=run.folder)
+    run.erase()  # a second erasure, without a further request
+    assert files_with(old, tmp_path) == files_with(new, tmp_path) == []
 
 
 @pytest.mark.parametrize(
