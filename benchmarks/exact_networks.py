@@ -3,7 +3,7 @@
 Non-IID peers train, and one withdraws its data. Training's learning rate is doubled or
 halved while that improves ``retrain`` on a seed of its own. Figures are medians of
 three other seeds, and costs in percent of ``retrain``'s. Needs ``DFL_UNLEARN_DATA``.
-It prints the rows of the table in ``results.md``.
+It writes a table like ``expected/exact_networks.csv``.
 
     python benchmarks/exact_networks.py                # all tasks, 45 minutes
     python benchmarks/exact_networks.py LSTM table
@@ -24,6 +24,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import numpy as np
 import pandas as pd
 import torch
+from tables import write_table
 from users_models import TASKS
 
 import dfl_unlearn as dfl
@@ -138,17 +139,18 @@ def table_row(name, run, medians):
     is_accuracy = run.score == "accuracy"
     accurate = fast >= (full - 2 if is_accuracy else 1.1 * full)  # or a negated RMSE
     cheaper = (medians[list(COSTS)] <= 100).all()
-    cells = [
-        name,
-        f"{run.topology.name}, {run.topology.n}",
-        run.config.rounds,
-        f"{len(run.data.store):,}",
-        f"{run.model.num_parameters:,}",
-        *(f"{abs(x):.{1 if is_accuracy else 3}f}" for x in (fast, full)),
-        *(f"{medians[cost]:.0f}" for cost in (*COSTS, "CPU time")),
-        "yes" if accurate and cheaper else "**no**",
-    ]
-    return f"| {' | '.join(map(str, cells))} |"
+    return {
+        "task": name,
+        "topology": run.topology.name,
+        "peers": run.topology.n,
+        "rounds": run.config.rounds,
+        "samples": len(run.data.store),
+        "parameters": run.model.num_parameters,
+        "fast-retrain": round(abs(fast), 1 if is_accuracy else 3),
+        "retrain": round(abs(full), 1 if is_accuracy else 3),
+        **{cost: f"{medians[cost]:.0f}" for cost in (*COSTS, "CPU time")},
+        "passes": "yes" if accurate and cheaper else "no",
+    }
 
 
 def main():
@@ -165,7 +167,7 @@ def main():
         print(f"{name}, learning rate {rate:g}")
         print(table.round(3).to_string(), flush=True)
         rows.append(table_row(name, planned(task, rate, seeds[0]), table.median()))
-    print(*rows, sep="\n")
+    write_table("exact_networks", rows)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 Most graphs have a large diameter, so that a sum over all peers takes long. Training has
 its defaults, and the fourth peer withdraws. Costs are in percent of ``retrain``'s. It
-prints the rows of the table in ``results.md``. Needs ``DFL_UNLEARN_DATA``.
+writes a table like ``expected/long_graphs.csv``. Needs ``DFL_UNLEARN_DATA``.
 
     python benchmarks/long_graphs.py                   # all settings, five minutes
     python benchmarks/long_graphs.py "digits MLP, ring 32" --seed 1
@@ -16,6 +16,7 @@ import numpy as np
 import pandas as pd
 import torch
 from exact_networks import COSTS, measure
+from tables import write_table
 from torch import nn
 from torch.nn import functional as F
 from users_models import cnn, data_file, mlp
@@ -217,14 +218,14 @@ def table_row(name, seed):
         is_accurate = scores[0] ** 2 <= 1.1 * scores[1] ** 2
         shown = [f"{score**2:.3g}" for score in scores]
     shares = 100 * fast / full
-    cells = [
-        name,
-        f"`{dfl.FastRetrain().chosen_options(run)['solver']}`",
-        *shown,
-        *(f"{shares[cost]:.0f}" for cost in (*COSTS, "CPU time")),
-        "yes" if is_accurate and (fast <= full)[list(COSTS)].all() else "**no**",
-    ]
-    return f"| {' | '.join(cells)} |"
+    return {
+        "setting": name,
+        "solver": dfl.FastRetrain().chosen_options(run)["solver"],
+        "fast-retrain": shown[0],
+        "retrain": shown[1],
+        **{cost: f"{shares[cost]:.0f}" for cost in (*COSTS, "CPU time")},
+        "passes": "yes" if is_accurate and (fast <= full)[list(COSTS)].all() else "no",
+    }
 
 
 def main():
@@ -232,8 +233,8 @@ def main():
     parser.add_argument("settings", nargs="*", default=SETTINGS)
     parser.add_argument("--seed", type=int, default=SEED)
     options = parser.parse_args()
-    for name in options.settings:
-        print(table_row(name, options.seed), flush=True)
+    rows = [table_row(name, options.seed) for name in options.settings]
+    write_table("long_graphs", rows)
 
 
 if __name__ == "__main__":

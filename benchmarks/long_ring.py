@@ -2,7 +2,7 @@
 
 Each of the 42 patients of Parkinsons Telemonitoring is a peer, and the fourth one
 withdraws. All settings are the defaults. It prints the rows of the table in
-``results.md``, with one figure per seed. Needs ``DFL_UNLEARN_DATA``.
+``experiments/results.md``, with one figure per seed. Needs ``DFL_UNLEARN_DATA``.
 
     python benchmarks/long_ring.py
 """

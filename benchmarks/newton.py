@@ -1,6 +1,6 @@
 """Cost and effect of Newton/Fisher with its defaults, compared with retraining.
 
-Prints the figures of ``benchmarks/results.md``. Seconds are CPU time.
+``softmax`` prints the figures of ``experiments/results.md``. Seconds are CPU time.
 
     python benchmarks/newton.py [--only PART] [--fashion-mnist FILE] [--peers N ...]
 

@@ -21,6 +21,10 @@ epsilon, and the same names with ``_mu`` for mu.
 The cases of ``PROTOCOLS`` run on every topology with varying epsilon. Those of
 ``DEFAULTS`` keep the protocol's defaults, epsilon included, and run on the first.
 
+The full preset has 1,000 test replicas per scenario and confidence 0.999. Ordinary data
+are far from the worst case, so the lower bounds are usually 0, and little evidence for
+a certificate. The measured noise says more; ``audit_tight.py`` has stronger audits.
+
 Completed rows are not rerun; delete the table to start from scratch. The exit code is 3
 if a certificate was refuted. Writes ``runs/audit_grid/table.csv``.
 """

@@ -8,7 +8,8 @@ de Vos et al. (2023) find that 96 peers converge faster and to a higher accuracy
 new random neighbours in every round than on a fixed regular graph. The partition,
 degree and local steps follow decentralizepy's tutorial for that paper, with an MLP on
 digits in place of its LeNet on CIFAR-10. For each seed, all topologies share the data,
-initial parameters and batches, so their differences are paired.
+initial parameters and batches, so their differences are paired. Accuracy is still
+rising after the last round, so this compares the speed of learning.
 
 Writes ``runs/epidemic_learning/table.csv`` and ``accuracy.png``.
 """

@@ -9,8 +9,10 @@ algorithms define their own topology. All use the same rounds and local steps an
 their defaults, so none is tuned. Peers differ in speed, and none is Byzantine.
 
 The influence of the peer of median size is then tracked. The *front time* is the
-simulated time by which every peer has held a tenth of a uniform share of it. That peer
-is unlearned by the Newton correction (epsilon 1, delta 1e-5) and by retraining.
+simulated time by which every peer has held a tenth of a uniform share of it, whereas
+the metric ``front-time`` counts the rounds until half. That peer is unlearned by the
+Newton correction (epsilon 1, delta 1e-5) and by retraining. The 100 rounds of training
+do not converge, so the correction can be more accurate than retraining.
 
 Completed cases are cached, so the script can resume. Writes ``table.csv`` and
 ``gossip_algorithms.png`` and ``.pdf`` to ``runs/gossip_algorithms/``.

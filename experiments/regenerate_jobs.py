@@ -266,7 +266,6 @@ JOBS = (
     job(
         "reproduce_lamri2026",
         "table.csv",
-        "summary.md",
         "lamri2026.png",
         script="reproduce/lamri2026.py",
         small=overrides(rounds=100),
@@ -276,7 +275,6 @@ JOBS = (
         "reproduce_lamri2026_cifar10",
         "table.csv",
         "tuning=tuning.csv",
-        "summary.md",
         script="reproduce/lamri2026.py",
         calls=(("dataset=cifar10",),),
         small=overrides(rounds=100),
@@ -316,7 +314,6 @@ JOBS = (
         "unlearning_benchmark",
         "unlearning_benchmark.csv",
         "unlearning_benchmark.png",
-        "summary=unlearning_benchmark_summary.md",
         expected_errors=UNSUPPORTED,
         small=overrides(seeds=[1, 2], rounds=20),
         whole=("models", "requests", "protocols"),

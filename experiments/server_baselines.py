@@ -4,7 +4,8 @@
     python experiments/server_baselines.py --preset quick    # seconds
 
 Eight peers train an MLP on digits. One of them adds a backdoor trigger to most of its
-samples and is unlearned entirely. Every protocol runs with its defaults.
+samples and is unlearned entirely. Every protocol runs with its defaults. Training does
+not converge, so a protocol that optimizes further can be more accurate than retraining.
 
 Writes ``server_baselines.csv`` (means and standard deviations over seeds) and its
 figure to ``runs/server_baselines``. Metrics are means over peers. ``cost`` is the

@@ -187,16 +187,15 @@ def table_rows(path, column):
     raise AssertionError(f"{path.name} has no table with the column {column}")
 
 
-def test_the_readme_counts_every_loss_of_fast_retrain():
-    tables = ROOT / "benchmarks" / "results.md"
+def test_the_results_count_every_loss_of_fast_retrain():
     rows = [
         row
-        for column in ("topology, peers", "solver")
-        for row in table_rows(tables, column)
+        for name in ("exact_networks.csv", "long_graphs.csv")
+        for row in pd.read_csv(ROOT / "benchmarks/expected" / name).to_dict("records")
     ]
     points, percent = [], []
     for row in rows:
-        fast, full = float(row["`fast-retrain`"]), float(row["`retrain`"])
+        fast, full = row["fast-retrain"], row["retrain"]
         name = row.get("task") or row["setting"]
         if name == "regression":  # its score is the root of the squared error
             percent.append(100 * (fast / full) ** 2 - 100)
@@ -204,12 +203,12 @@ def test_the_readme_counts_every_loss_of_fast_retrain():
             percent.append(100 * fast / full - 100)
         else:
             points.append(full - fast)
-    slower = sum(float(row["simulated time"]) > 100 for row in rows)
+    slower = sum(row["simulated time"] > 100 for row in rows)
     worse = sum(loss > 0 for loss in points + percent)
-    items = (ROOT / "README.md").read_text().split("\n- ")
-    (item,) = (text for text in items if "results.md#exact-neural-networks" in text)
-    figures = slower, len(rows), worse, f"{max(points):.1f}", f"{max(percent):.0f}"
-    assert re.findall(r"\d+(?:\.\d+)?", item)[:5] == [str(x) for x in figures]
+    paragraphs = (ROOT / "experiments" / "results.md").read_text().split("\n\n")
+    numbers = [re.findall(r"\d+(?:\.\d+)?", text) for text in paragraphs]
+    figures = len(rows), slower, worse, f"{max(points):.1f}", f"{max(percent):.0f}"
+    assert [str(x) for x in figures] in numbers
 
 
 def test_constraints_are_pins_without_addresses():

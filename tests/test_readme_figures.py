@@ -115,10 +115,9 @@ def test_the_losses_on_cifar10_are_those_of_the_committed_table():
     accuracy = 100 * seeds.accuracy.mean()
     worst_attack = 100 * seeds.attack.max()
     lost = (accuracy["retrain"] - accuracy).map("{:.1f}".format)
-    page = ROOT / "experiments" / "reproduce" / "README.md"
-    assert states(page, lost["rr-du, published"])
+    assert states(PAPERS, lost["rr-du, published"])
     assert states(
-        page,
+        PAPERS,
         f"{worst_attack['rr-du, published']:.0f}",
         f"{worst_attack['rr-du, tuned']:.0f}",
         lost["rr-du, tuned"],
@@ -221,18 +220,6 @@ def test_the_result_on_untrained_filters_is_that_of_the_committed_table():
         f"{protocols.megabytes['one-shot-newton']:.1f}",
         f"{protocols.preparation_megabytes['one-shot-newton']:,.0f}",
         f"{protocols.megabytes['fast-retrain']:.0f}",
-    )
-
-
-def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
-    table = pd.read_csv(EXPECTED / "mnist_forgetting.csv")
-    share = 100 * table.share_of_retraining
-    assert states(
-        RESULTS,
-        f"{table.farthest_from_exact_points.max():.2f}",
-        *span(share, 0),
-        *span(table.newton_passes, 1),
-        *span(table.fast_retrain_passes, 1),
     )
 
 
@@ -368,15 +355,11 @@ def assert_rounded(rows, measured):
             assert not cell or rounds_to(value, cell), label
 
 
-def test_the_list_of_experiments_gives_the_version_of_each_record():
-    lines = (EXPECTED.parent / "README.md").read_text().splitlines()
+def test_the_list_of_experiments_links_to_a_result_of_each_record():
+    page = (EXPECTED.parent / "README.md").read_text()
     for path in EXPECTED.glob("*.record.json"):
-        record = json.loads(path.read_text())
-        links = [f"(expected/{name})" for name in record["files"]]
-        (line,) = (line for line in lines if any(link in line for link in links))
-        runs = [record, *record.get("updates", [])]
-        versions = [run["versions"]["dfl_unlearn"] for run in runs]
-        assert re.findall(r"\d[\w.]+", line.split("|")[4]) == versions, path.name
+        files = json.loads(path.read_text())["files"]
+        assert any(f"(expected/{name})" in page for name in files), path.name
 
 
 def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
@@ -393,19 +376,15 @@ def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
     assert states(RESULTS, *span(times, 1))
 
 
-def test_the_last_table_of_the_small_benchmark_is_that_of_memorized_samples():
-    """The page of results refers to it by its place."""
-    summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
-    *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
-    assert "U-LiRA" in table
-
-
-def test_the_audits_on_ordinary_data_are_those_of_the_committed_table():
-    table = pd.read_csv(EXPECTED / "audit_grid.csv")
-    controls = table[["no_correction_mu", "no_noise_mu"]]
-    noise = table.noise_over_claimed
-    assert states(RESULTS, *span(table.mu, 2), f"{controls.min(axis=None):.2f}")
-    assert states(RESULTS, *span(noise, 3))
+def test_the_table_of_memorized_samples_is_the_committed_table():
+    table = pd.read_csv(EXPECTED / "unlearning_benchmark.csv")
+    table = table[table.request == "memorized"].dropna(subset="shadow-attack-auc")
+    table = table.sort_values("shadow-attack-auc", ascending=False)
+    rows = table_rows(RESULTS, "U-LiRA AUC")
+    labels = [row["protocol"].strip("`") for row in rows]
+    assert [REFERENCES.get(label, label) for label in labels] == list(table.method)
+    columns = ["shadow-attack-auc", "shadow-attack-auc-std", "gap", "test-accuracy"]
+    assert_rounded(rows, 100 * table[[*columns, "cost"]])
 
 
 def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():

@@ -23,7 +23,6 @@ extensions = [
 ]
 exclude_patterns = ["examples"]
 myst_heading_anchors = 4
-suppress_warnings = ["myst.header"]  # tables that scripts write skip a level
 smartquotes = False  # would make dashes of --options
 
 add_module_names = False

@@ -98,8 +98,6 @@ def _copy(file: Path, source: Path, menu: str) -> set[Path]:
 
     parts = _FENCED.split(file.read_text("utf-8"))
     parts[::2] = [_LINK.sub(redirect, prose) for prose in parts[::2]]
-    if not parts[0].startswith("# "):  # tables that a script wrote; not in the menu
-        parts.insert(0, f"---\norphan: true\n---\n# {file.stem}\n\n")
     copy.write_text("".join(parts) + menu, "utf-8")
     return needed
 
