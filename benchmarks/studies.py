@@ -97,7 +97,7 @@ def networks() -> None:
     """Five rounds of 200 small CNNs, and the printed comparison of two protocols."""
     data, config = (
         dfl.PeerData.load("digits", peers=200),
-        dfl.SimulationConfig.plain(rounds=5),
+        dfl.SimulationConfig(rounds=5, local=dfl.LocalSteps(), evaluate_every=10),
     )
     run = dfl.simulate("ring", data, "small-cnn", config)
     print(dfl.compare(run, dfl.ForgetRequest.whole_peer(3), ["fine-tune", "retrain"]))

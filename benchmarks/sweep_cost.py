@@ -41,6 +41,7 @@ def sweep_for(args):
         base={
             "topology": {"use": "ring", "n": args.peers},
             "data": {"use": args.data},
+            "training": {"converge": True},
             "forget": [{"kind": "samples", "peer": 3, "fraction": 0.2}],
             "unlearning": [{"use": p} for p in ("newton-fisher", "rr-du", args.third)],
         },

@@ -166,7 +166,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     lines = [line.split() for line in out.splitlines() if "  peer:5 " in line]
     told = ["0", "1", "0.5", "no", "limit", "certified"]  # unprotected, releases, ε
     (asked,) = {line[1] for line in lines if line[-6:] == told}
-    assert ["peer:5", asked, "peer:4,", "peer:6", "1,000", *told] in lines
+    assert ["peer:5", asked, "peer:4,", "peer:6", "1000", *told] in lines
     assert ["peer:5", asked, "peer:0", "…", "public", "(6)", "0", *told] in lines
     assert call(*words, "--commit", "--no-reference") == 0
     assert "now holds the new state" in capsys.readouterr().out
@@ -190,7 +190,7 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
     assert call(*words, "--observer", "{peer:0,peer:2}", "--delta", "1e-6") == 0
     out = capsys.readouterr().out
     assert "ε (δ=1e-06)" in out
-    assert "{peer:0,peer:2}  1,000 " in out
+    assert "{peer:0,peer:2}  1000 " in out
     assert "certified (same noise, counted once)" in out
     assert "have no ε guarantee and cannot be recalled" in out
     assert call(*words, "--observer", "peer:2", "--json") == 0

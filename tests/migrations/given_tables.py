@@ -63,7 +63,7 @@ RUNS = {
 if __name__ == "__main__":
     for build in RUNS[sys.argv[1]]:
         data = build()
-        config = dfl.SimulationConfig.plain(rounds=2)
+        config = dfl.SimulationConfig(rounds=2)
         place = f"{sys.argv[1]}-{build.__name__}"
         ring = dfl.load_topology("ring", n=3)
         dfl.simulate(ring, data, "logistic", config, folder=place)

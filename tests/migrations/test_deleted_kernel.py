@@ -39,5 +39,5 @@ def test_it_trains_on_and_retrains(folder):
 
 
 def test_a_stored_experiment_names_the_next_best_kernel():
-    stored = {"format": 1, "training": {"converge": False, "kernel": "convolutional"}}
+    stored = {"format": 1, "training": {"kernel": "convolutional"}}
     assert upgraded_experiment(stored)["training"]["kernel"] == "loop"
