@@ -394,7 +394,7 @@ def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
 
 @pytest.mark.long
 def test_the_own_model_repeats_its_output_and_costs_less_than_retraining(capsys):
-    _, code, *_ = blocks(README, "python").values()
+    _, _, code, *_ = blocks(README, "python").values()
     names = {"dfl": dfl_unlearn}
     outputs = []
     for seed in (1, 2):  # each new interpreter starts with another global seed

@@ -1,6 +1,6 @@
-"""Draw the README's picture from the run that ``dfl-unlearn demo`` stored.
+"""Draw the pictures of the demo from the run that ``dfl-unlearn demo`` stored.
 
-Usage: ``python docs/_site/demo_figure.py runs/demo docs/demo.png``
+Usage: ``python docs/_site/demo_figure.py runs/demo docs``
 """
 
 import argparse
@@ -44,12 +44,13 @@ def demo_figures(folder: Path) -> tuple[Figure, Figure, Figure]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("run", type=Path, help="the demo's folder")
-    parser.add_argument("picture", type=Path, help="the PNG file to write")
+    parser.add_argument("folder", type=Path, help="gets demo.png and backdoor.png")
     arguments = parser.parse_args()
     rows = []
     for figure in demo_figures(arguments.run):
         figure.canvas.draw()
         rows.append(np.array(figure.canvas.buffer_rgba())[..., :3])
-    picture = Image.fromarray(np.vstack(rows))
-    paletted = picture.quantize(method=Image.Quantize.MAXCOVERAGE)  # a smaller file
-    paletted.save(arguments.picture, optimize=True)
+    for name, pixels in {"demo.png": np.vstack(rows), "backdoor.png": rows[1]}.items():
+        picture = Image.fromarray(pixels)
+        paletted = picture.quantize(method=Image.Quantize.MAXCOVERAGE)  # a smaller file
+        paletted.save(arguments.folder / name, optimize=True)
