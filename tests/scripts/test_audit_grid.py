@@ -12,6 +12,7 @@ from scipy.stats import norm
 
 from dfl_unlearn import AtPeer, ForgetRequest, unlearn
 from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.single_model.interface import methods
 from dfl_unlearn.unlearning.support import support_of
 
@@ -45,6 +46,7 @@ def certifying(registry):
         entry
         for entry in entries
         if entry.__module__.startswith("dfl_unlearn.")
+        and entry.__base__ is not NewtonFisher  # these only change its defaults
         and (
             getattr(entry, "claim", None) == "certified"
             or isinstance(getattr(entry, "claim", None), property)  # it depends

@@ -97,7 +97,7 @@ def test_a_refusal_is_a_row_with_its_reason(found, script):
     assert refused["error"].str.contains("residual_cap").any()
     assert refused.get("mean").isna().all()
     told = "\n".join(script.refusals(found))
-    assert "residual_cap 1e-06 rejected 1 times, at ε 8" in told
+    assert "fine-tune rejected 1 times, at ε 8" in told
 
 
 def test_the_noise_of_private_training_costs_the_epsilon(script):

@@ -196,9 +196,7 @@ def test_a_crash_is_no_transient_fault():
 )
 def test_waiting_ends_with_the_missing_peer_and_a_remedy_that_runs(name, down):
     run = trained((ScheduledChurn(events=((9, down, "down"),)),), patience=15)
-    with pytest.raises(
-        RefusedError, match=rf"peer {down} \({NAMES[down]}\).*rr-du runs"
-    ):
+    with pytest.raises(RefusedError, match=rf"peer {NAMES[down]}.*rr-du runs"):
         unlearn(run, SOME, name)
     assert unlearn(run, SOME, TOKEN).pending == (down,)
 
