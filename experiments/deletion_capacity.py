@@ -28,7 +28,7 @@ table shows K next to the measured number. ``dp-gossip`` protects samples during
 training; its number is the largest group whose epsilon is within the budget.
 ``retrain`` needs no budget.
 
-``accounting.deletion_capacity`` answers a different question: how many samples a single
+``capacity_formula.py`` answers a different question: how many samples a single
 Newton step with worst-case noise can unlearn at once before the loss rises by
 ``tolerance``. With the worst-case constants of digits, that is less than one sample
 even at l2 = 0.3. The script prints this capacity and the l2 at which it reaches one.

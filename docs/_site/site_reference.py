@@ -16,7 +16,6 @@ MODULES = {
         "accounting.rdp",
         "accounting.mechanisms",
         "accounting.calibrate",
-        "accounting.bounds.deletion_capacity",
         "accounting.bounds.rewind_sensitivity",
     ),
     "engine": (),
