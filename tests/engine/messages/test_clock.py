@@ -59,7 +59,7 @@ def training(topology, clock=CLOCK, trainer=None, sizes=None, ahead=0, **fields)
     setup = SimpleNamespace(
         schedule=topology,
         data=data,
-        model=SimpleNamespace(size=P),
+        model=SimpleNamespace(size=P, rules=frozenset()),
         config=config,
         rng=RngTree(3),
         ahead=ahead,
