@@ -1,4 +1,4 @@
-"""Reuse of the last dataset, digest and shadow runs within a sweep or an evaluation."""
+"""Reuse of the last dataset, split, digest and shadow runs in a sweep or evaluation."""
 
 import weakref
 from collections.abc import Callable, Iterator

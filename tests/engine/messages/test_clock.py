@@ -396,12 +396,13 @@ def test_the_clock_is_stored_and_may_be_missing(run, tmp_path):
     (kept,) = load_outcomes(back)
     assert kept.cost.simulated_seconds == outcome.cost.simulated_seconds > 0
 
-    without(place / "manifest.json", "training", "clock")
+    manifest = json.loads((place / "manifest.json").read_text())
+    del manifest["training"]["clock"]
+    training = upgraded("manifest.json", manifest | {"format": 9})["training"]
+    assert NetworkClock(**training["clock"]) == NetworkClock()
     (told,) = place.glob("outcomes/*/outcome.json")
     without(told, "cost", "simulated_seconds")
-    older = load_run(place, data=run.data)
-    assert older.config.clock == NetworkClock()
-    (kept,) = load_outcomes(older)
+    (kept,) = load_outcomes(back)
     assert math.isnan(kept.cost.simulated_seconds)  # never a number nobody took
 
 
