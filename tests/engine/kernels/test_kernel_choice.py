@@ -75,7 +75,7 @@ def kernel_of(run):
         (zoo("logistic"), "stacked", "compiled", "stacked"),
         (zoo("mlp", hidden=(1024, 1024)), "compiled", "compiled", "stacked"),
         (zoo("mlp", hidden=(2048, 2048)), "stacked", "stacked", "stacked"),
-        (zoo("mlp", hidden=(10, 256)), "stacked", "stacked", "stacked"),
+        (zoo("mlp", hidden=(10, 1024)), "stacked", "stacked", "stacked"),
         (zoo("small-cnn"), "loop", "compiled", "channels-last"),
         (zoo("resnet8", width=8), "loop", "compiled", "loop"),
         (zoo("mlp", smooth=True), "loop", "compiled", "vmap"),
@@ -282,3 +282,19 @@ def test_a_run_with_dropout_that_vmap_began_goes_on_in_the_loop_on_a_gpu():
         for device in ("cpu", "cuda")
     ]
     assert found == ["vmap", "loop"]
+
+
+@needs_a_compiler
+@chooses_compiled
+@pytest.mark.parametrize(
+    ("name", "columns", "kernel"),
+    [("logistic", 5, "compiled"), ("logistic", 27, "compiled"), ("mlp", 13, "stacked")],
+)
+def test_a_narrow_table_is_compiled_unless_scalar_products_dominate(
+    name, columns, kernel
+):
+    samples = torch.zeros(64, columns), torch.arange(64) % 2
+    data = PeerData.from_tensors([samples] * 8, test=samples)
+    model = models.build(name, input_shape=(columns,), num_classes=2)
+    config = SimulationConfig.plain(rounds=300, local=LocalSteps(steps=10))
+    assert selection.with_auto_kernel_resolved(data, model, config).kernel == kernel

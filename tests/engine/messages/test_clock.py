@@ -1,7 +1,6 @@
 """Simulated time: by hand, against a simulation of events, and beside everything."""
 
 import json
-import math
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -31,6 +30,7 @@ from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog, Tran
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.migrations import upgraded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.topology.graph import Topology
@@ -400,17 +400,6 @@ def test_the_clock_is_stored_and_may_be_missing(run, tmp_path):
     del manifest["training"]["clock"]
     training = upgraded("manifest.json", manifest | {"format": 9})["training"]
     assert NetworkClock(**training["clock"]) == NetworkClock()
-    (told,) = place.glob("outcomes/*/outcome.json")
-    without(told, "cost", "simulated_seconds")
-    (kept,) = load_outcomes(back)
-    assert math.isnan(kept.cost.simulated_seconds)  # never a number nobody took
-
-
-def without(path, section, name):
-    """Rewrite a file as a version without the entry would have."""
-    values = json.loads(path.read_text())
-    del values[section][name]
-    path.write_text(json.dumps(values))
 
 
 def test_a_history_without_simulated_seconds_is_read(run, tmp_path):

@@ -243,3 +243,10 @@ def test_fingerprints_are_the_same_in_a_block_and_follow_changes():
         one.store.inputs[0] += 1
         changed = one.fingerprint()
     assert changed == one.fingerprint() != expected[0]
+
+
+def test_cases_share_the_samples_of_a_split_and_of_no_other():
+    with reusing_data():
+        one, same, other = (PeerData.load("digits", peers=3, seed=s) for s in (0, 0, 1))
+    assert one.store.inputs is same.store.inputs
+    assert other.fingerprint() == PeerData.load("digits", peers=3, seed=1).fingerprint()
