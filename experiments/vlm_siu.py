@@ -59,9 +59,13 @@ from dfl_unlearn.language.multimodal.data import ConceptSpec, Picture, VisualQA
 from dfl_unlearn.language.multimodal.loading import load_visual_network
 from dfl_unlearn.language.multimodal.metrics import visual_scores
 from dfl_unlearn.language.multimodal.siu import Siu
-from dfl_unlearn.language.multimodal.tiny import TinyVisualSpec, concepts, naming
+from dfl_unlearn.language.multimodal.tiny import (
+    TinyVisualSpec,
+    concepts,
+    naming,
+    trained_model,
+)
 from dfl_unlearn.language.texts import QAPair
-from dfl_unlearn.language.tiny import trained_model
 from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer

@@ -544,7 +544,7 @@ def test_faults_of_peers_that_are_not_there_are_refused(command, tmp_path):
     fault = '{ use = "network-split", start = 0, end = 5, peers = [99] }'
     (tmp_path / "exp.toml").write_text(EXPERIMENT)
     words = ["run", "exp.toml", f"training.faults.models=[{fault}]"]
-    message = r"UnknownPeerError: faults\.models\.0: must name peers in 0\.\.3, got 99"
+    message = r"UnknownPeerError: faults\.models\.0: peer: must be in 0\.\.3, got 99"
     refused(command, tmp_path, words, message)
 
 

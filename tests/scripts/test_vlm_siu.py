@@ -11,8 +11,7 @@ import torch
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InputFileError, MissingDataError
-from dfl_unlearn.language.multimodal.tiny import TinyVisualSpec
-from dfl_unlearn.language.tiny import untrained
+from dfl_unlearn.language.multimodal.tiny import TinyVisualSpec, untrained
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 

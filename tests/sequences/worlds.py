@@ -17,6 +17,9 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.messages.log import MessageLog
 from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.protocols.newton.local_models_variant import (
+    NoisedCorrectionVariant,
+)
 
 ONE_PEER = ("release", "view")
 
@@ -63,6 +66,8 @@ class Step:
     training_noise: set = field(default_factory=set)
     sent_unnoised: int = 0
     uncoupled: float = 0.0
+    is_hidden: bool = False
+    first_model: object = None
 
     @property
     def models(self):
@@ -72,7 +77,7 @@ class Step:
 @contextmanager
 def observed(step, base, request_id):
     """Record an event in ``step``; couple its releases with those of ``base``."""
-    logs = []
+    logs, send = [], NoisedCorrectionVariant.send
     release, normal, begin = (
         GaussianRelease.__call__,
         RngTree.normal,
@@ -100,7 +105,8 @@ def observed(step, base, request_id):
             if number and entries[0].scope in ONE_PEER:
                 charged = False
             partner = base.releases[number]
-            if (charged and self.noise_std) or partner.value.equal(value):
+            step.is_hidden = bool(charged and self.noise_std)
+            if step.is_hidden or partner.value.equal(value):
                 noised = partner.noised.clone()
         step.releases.append(
             Release(
@@ -113,7 +119,17 @@ def observed(step, base, request_id):
         )
         return noised
 
+    def sent(self, peers, correction, noised):
+        """The noise of a correction hides one peer's corrected model: the first."""
+        models = send(self, peers, correction, noised)
+        step.releases[-1] = replace(step.releases[-1], value=correction.rows[0].clone())
+        if step.is_hidden:
+            models = models - models[0] + base.first_model
+        step.first_model = models[0].clone()
+        return models
+
     with (
+        mock.patch.object(NoisedCorrectionVariant, "send", sent),
         mock.patch.object(GaussianRelease, "__call__", released),
         mock.patch.object(RngTree, "normal", drawn),
         mock.patch.object(MessageLog, "__init__", begun),

@@ -35,9 +35,15 @@ from dfl_unlearn.language.multimodal.siu import (
     name_tokens,
     old_tokens,
 )
-from dfl_unlearn.language.multimodal.tiny import TinyVisualSpec, concepts, draw, naming
+from dfl_unlearn.language.multimodal.tiny import (
+    TinyVisualSpec,
+    concepts,
+    draw,
+    naming,
+    untrained,
+)
 from dfl_unlearn.language.texts import PromptTemplate
-from dfl_unlearn.language.tiny import TinySpec, authors, untrained
+from dfl_unlearn.language.tiny import TinySpec, authors
 from dfl_unlearn.language.tiny import untrained as untrained_text
 from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.shared_loop import TextSteps

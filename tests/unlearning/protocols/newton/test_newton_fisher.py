@@ -544,7 +544,9 @@ def test_a_regression_in_natural_units_is_certified(protocol, unit):
     outcome = unlearn(run, ForgetRequest.samples(1, range(7)), protocol)
     assert outcome.certificate.status == "certified"
     exact = exact_minimizer(run, data.without(outcome.request)).theta
-    assert (outcome.state.mean() - exact).norm() < 0.01 * exact.norm()
+    # The targets are standardized, so the noise is the same share in every unit.
+    noise = outcome.info["noise_norm"]
+    assert (outcome.state.mean() - exact).norm() < 1.2 * noise < 0.05 * exact.norm()
 
 
 def test_after_a_refusal_claims_on_the_same_rows_are_conditional(run):
