@@ -39,7 +39,7 @@ from dfl_unlearn.reporting.results.matching_retraining import (
     match_of,
     signal_metric,
 )
-from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
+from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.ties import (
     NOISE_FLOOR,
     NOISE_FLOOR_PROTOCOL,
@@ -287,7 +287,7 @@ def best_or_tied(
     """Apply the rule of ``benchmark`` to the methods that have all their results."""
     methods = [method for method in gaps if np.isfinite(gaps[method]).all()]
     samples = [*(gaps[method] for method in methods), floor]
-    *cells, floor_cell = aggregate_seeds(("gap", values) for values in samples)
+    *cells, floor_cell = (Cell.of(list(values)) for values in samples)
     ranking = sorted(range(len(cells)), key=lambda row: cells[row].mean)
     rows = with_ties(
         ranking[:1],

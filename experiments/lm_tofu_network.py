@@ -96,7 +96,7 @@ def network_table(settings: NetworkSettings) -> pd.DataFrame:
         return lune_table(run)
     comparison = compare(run, REQUEST, settings.protocols)
     print(comparison)
-    return comparison.to_frame().drop(columns=["epsilon", "delta", "scope"])
+    return comparison.to_frame().drop(columns=["method", "epsilon", "delta", "scope"])
 
 
 def lune_table(run: TrainedRun) -> pd.DataFrame:

@@ -135,9 +135,10 @@ def lines(settings: Settings, network: str, seed: int) -> Iterator[dict[str, obj
             "claim": row["claim"],
             "accuracy": row["test-accuracy"],
             "backdoor": row["attack-success"],
-            "cost": row["gradients"] / frame.loc["retrain", "gradients"],
-            "messages": row["messages"],
-            "bytes": row["bytes"],
+            "cost": row["cost-gradient-evaluations"]
+            / frame.loc["retrain", "cost-gradient-evaluations"],
+            "messages": row["cost-messages"],
+            "bytes": row["cost-payload-bytes"],
             "stored": stored.get(name),
         }
 

@@ -75,6 +75,7 @@ BACK_REFERENCES = {
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
     ("simulation.trained_run", "simulation.run_summary"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
+    ("unlearning.contracts", "unlearning.summary.outcome_frame"),  # .to_frame
     ("data.forget", "data.resolve_request"),  # ForgetRequest.resolve
     ("data.graph_requests", "data.forget"),  # with_node_indices
     # For graph methods and graph requests only:

@@ -187,7 +187,7 @@ def scores(w, tmp):
     for outcome in dfl.compare(w.run, request, protocols).outcomes:
         yield w.by_peer(outcome.as_run().data.retained)
     yield w.models(outcome)
-    rows = dfl.evaluate(w.run, ["forget-accuracy"], request=request).to_frame()
+    rows = dfl.evaluate(w.run, ["forget-accuracy"], request=request).frame
     yield np.sort(rows["value"])
 
 
@@ -333,7 +333,7 @@ def documents(w, tmp):
     yield accounts(w, row.get("owner_name", row["owner"]))
     yield outcome.ledger.epsilon(row["owner"], "public", 1e-5)
     yield accounts(w, typed("ledger", run.folder, "--observer", f"peer:{w.names[0]}"))
-    assert f"peer:{name} sent" in str(outcome.certificate)
+    assert f"peer:{name} sent" in outcome.certificate.to_text()
     assert f"2 samples of peer {name}" in str(outcome)
     assert f"samples({name!r}," in repr(outcome)
 
@@ -413,7 +413,8 @@ def test_no_protocol_takes_a_position_for_a_name(protocol):
             outcome = dfl.unlearn(recorded(w), requests(w)[k], protocol)
         except DflUnlearnError as error:  # a refusal, which the names do not change
             return type(error).__name__
-        words = f"{outcome}\n{outcome.certificate}\n{outcome.ledger}\n{outcome.notes}"
+        issued = outcome.certificate and outcome.certificate.to_text()
+        words = f"{outcome}\n{issued}\n{outcome.ledger}\n{outcome.notes}"
         assert w is PLAIN or not re.findall(r"peers?[ :][0-4]\b.*", words)
         return outcome.state.params.numpy().tobytes()
 

@@ -115,10 +115,7 @@ class Roster:
     def key(self, position: int) -> Peer:
         """Return a peer's name as an argument takes it, which may be an integer."""
         name = self.names[position]
-        if self._counts[name] > 1:
-            return self.at(position)
-        number = as_integer(name)
-        return number if number is not None and str(number) == name else name
+        return self.at(position) if self._counts[name] > 1 else as_key(name)
 
     def parse(self, text: str) -> Peer:
         """Return the peer that a word of a command line stands for."""
@@ -207,6 +204,12 @@ def as_integer(name: str) -> int | None:
     """Return the integer that a name spells, as ``7``, ``007`` and ``7.0`` do."""
     match = _INTEGER.fullmatch(name)
     return None if match is None else int(match[1])
+
+
+def as_key(name: str) -> Peer:
+    """Return a name as arguments and frames have it: an integer if it is one."""
+    number = as_integer(name)
+    return number if number is not None and str(number) == name else name
 
 
 def name_of(peer: int) -> str:

@@ -73,7 +73,8 @@ NO_LATER_EXCHANGE = "no later exchange of models"
 """Names of the assumptions that fail when a later event ends a guarantee."""
 NOT_REFUTED = "no dependence on the forget set was measured"
 """Name of the assumption that fails when a claim of exactness is refuted."""
-WEAK = "weak: ε > 10"
+_WEAKNESS = "weak:"
+WEAK = f"{_WEAKNESS} ε > 10"
 VACUOUS = (
     f"vacuous: ε > {VACUOUS_ABOVE} bounds nothing, since it allows a test that detects "
     "the forget set almost without error"
@@ -188,8 +189,8 @@ def weak_delta_note(delta: float, samples: int, whose: str) -> str:
     if delta * samples < 1:
         return ""
     return (
-        f"weak: δ = {delta:g} is not below 1/n = {1 / samples:.3g} (n = {samples} "
-        f"samples of {whose}): a mechanism that reveals one of them would "
+        f"{_WEAKNESS} δ = {delta:g} is not below 1/n = {1 / samples:.3g} (n = "
+        f"{samples} samples of {whose}): a mechanism that reveals one of them would "
         "satisfy this guarantee"
     )
 
@@ -534,7 +535,7 @@ class Certificate:
         return self.bound == "a_priori"
 
     def __repr__(self) -> str:
-        """Return status, privacy and request in one line; ``str`` gives everything."""
+        """Return status, privacy and request in one line; ``str`` gives more."""
         privacy = (
             "" if self.epsilon is None else f", ε={self.epsilon:g}, δ={self.delta:g}"
         )
@@ -545,14 +546,21 @@ class Certificate:
         )
 
     def __str__(self) -> str:
-        """Return the full certificate, including its limitations.
+        """Return the guarantee, the observer, the noise and the open conditions.
 
         Long lines are wrapped only if standard output is a terminal.
         """
-        return wrap_indented(self.to_text(), terminal_width())
+        head, *lines = self.summary
+        std = f"standard deviation {-round_up(-self.noise_std):g}, "
+        lines.append(f"  noise: {std * bool(self.noise_std)}{self.noise_source}")
+        lines += [f"  condition: {one}" for one in self.reasons if one not in head]
+        lines += [f"  {note}" for note in self.notes if note.startswith(_WEAKNESS)]
+        lines.append("  to_text() lists all assumptions, notes and limits.")
+        text = "\n".join(map(validate.strip_control_chars, (head, *lines)))
+        return wrap_indented(text, terminal_width())
 
     def to_text(self) -> str:
-        """Return the text of ``str`` unwrapped, for files and searches."""
+        """Return the full certificate, with all assumptions and limitations."""
         return "\n".join(map(validate.strip_control_chars, self._format_lines()))
 
     def _repr_html_(self) -> str:

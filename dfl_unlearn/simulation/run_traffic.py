@@ -1,13 +1,11 @@
 """The communication cost of a run's whole life: its training and its requests."""
 
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import networkx as nx
 import numpy as np
 
-from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
 from dfl_unlearn.engine.joins import Stage, training_stages
@@ -19,8 +17,6 @@ from dfl_unlearn.topology.mixing import metropolis_hastings
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.trained_run import TrainedRun
 
-_log = logging.getLogger(__name__)
-
 
 def run_traffic(run: "TrainedRun") -> Traffic:
     """Return the cumulative cost by round; see ``TrainedRun.traffic``."""
@@ -28,17 +24,13 @@ def run_traffic(run: "TrainedRun") -> Traffic:
     messages, nbytes = traffic.messages.copy(), traffic.bytes.copy()
     added, unknown = request_rounds(run.events, run.state.round), []
     for past, rounds in zip(run.carried_out, added, strict=True):
-        if past.summary is None:
+        since = traffic.rounds >= rounds.stop
+        if past.summary is None:  # it was erased, or never stored
             unknown.append(past.request_id)
-            continue
-        messages[traffic.rounds >= rounds.stop] += past.summary.messages
-        nbytes[traffic.rounds >= rounds.stop] += past.summary.bytes
-    if unknown:
-        _log.warning(
-            "traffic: the totals are too low, because the cost of the requests %s is "
-            "unknown: it was erased, or never stored",
-            first_few(unknown),
-        )
+            messages, nbytes = (np.where(since, np.nan, x) for x in (messages, nbytes))
+        else:
+            messages[since] += past.summary.messages
+            nbytes[since] += past.summary.bytes
     return replace(traffic, messages=messages, bytes=nbytes, unknown=tuple(unknown))
 
 

@@ -91,7 +91,7 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
     assert (given.epsilon, given.delta) == (1.0, 1e-5)
     assert (given.nominal_epsilon, given.nominal_delta) == (None, None)
     assert given.reasons == ()
-    text = str(given)
+    text = given.to_text()
     first, second, third = text.splitlines()[:3]
     assert first == (
         "CERTIFIED — newton-fisher (forget request r7). The guarantee holds against "
@@ -116,10 +116,13 @@ def test_a_heuristic_result_has_only_nominal_numbers_and_says_so():
     assert given.status == "heuristic"
     assert (given.epsilon, given.delta) == (None, None)
     assert (given.nominal_epsilon, given.nominal_delta) == (1.0, 1e-5)
-    assert str(given).startswith(
+    assert given.to_text().startswith(
         "HEURISTIC — not a certified (ε,δ) guarantee: Fisher error: estimated\n"
     )
-    assert "no guarantee: nominal (ε, δ) = (1, 1e-05) would hold only if" in str(given)
+    assert (
+        "no guarantee: nominal (ε, δ) = (1, 1e-05) would hold only if"
+        in given.to_text()
+    )
 
 
 def test_conditional_and_pending_results_say_why():
@@ -135,28 +138,28 @@ def test_conditional_and_pending_results_say_why():
         "in advance only",
         "pre-request state is kept at peers",
     )
-    assert "status limited by:\n    - M: assumed" in str(given)
+    assert "status limited by:\n    - M: assumed" in given.to_text()
     pending = certificate(pending_peers=(3, 5))
     assert (pending.status, pending.epsilon) == ("pending", None)
     assert pending.nominal_epsilon == 1.0
-    assert "not corrected yet: peer:3, peer:5" in str(pending)
+    assert "not corrected yet: peer:3, peer:5" in pending.to_text()
 
 
 def test_exact_means_zero_and_no_noise():
     given = exact()
     assert given.status == "exact"
     assert (given.epsilon, given.delta) == (0, 0)
-    assert "ε = δ = 0, since the result comes from" in str(given)
+    assert "ε = δ = 0, since the result comes from" in given.to_text()
     other = exact(method="one-shot-newton")
     assert "with ε = δ = 0, the result is indistinguishable from" in str(other)
-    assert "noise: none" in str(given)
+    assert "noise: none" in given.to_text()
     with pytest.raises(InvalidArgumentError, match="epsilon: must be 0"):
         exact(epsilon=1.0, delta=1e-5)
 
 
 @pytest.mark.parametrize("make", [certificate, exact])
 def test_every_certificate_ends_with_what_it_does_not_cover(make):
-    limits = str(make()).partition("  does not cover:\n")[2]
+    limits = make().to_text().partition("  does not cover:\n")[2]
     assert all(line.startswith("    - ") for line in limits.splitlines())
     for words in (
         "before/after comparison",
@@ -175,9 +178,9 @@ def test_epsilon_above_ten_is_called_weak():
 
 
 def test_printed_bounds_err_upwards():
-    text = str(
-        certificate(epsilon=1.00000001, sensitivity=0.0123456789, noise_std=0.98765432)
-    )
+    text = certificate(
+        epsilon=1.00000001, sensitivity=0.0123456789, noise_std=0.98765432
+    ).to_text()
     assert "(1.00001, 1e-05)" in text
     assert "Δ = 0.0123457" in text
     assert "noise std: 0.987654" in text
@@ -252,7 +255,7 @@ def test_rdp_certificates_keep_their_curve():
     assert given.rdp_orders == (2.0, 3.0)
     assert given.rdp == tuple(curve.values)
     assert given.order_at_edge
-    assert "order grid exhausted: bound may be loose" in str(given)
+    assert "order grid exhausted: bound may be loose" in given.to_text()
     assert Certificate.from_json(given.to_json()) == given
 
 
@@ -291,7 +294,7 @@ def test_what_was_measured_is_no_part_of_a_certificate():
     assert Evidence.from_json(evidence.to_json()) == evidence
     for number in ("0.000321", "0.125"):
         assert number in str(evidence)
-        assert number not in str(given) + given.to_json()
+        assert number not in given.to_text() + given.to_json()
 
 
 def test_a_certificate_of_format_1_is_read_without_its_measured_numbers():

@@ -81,7 +81,7 @@ def test_a_protocol_serves_as_listed_or_names_those_that_do(name, case):
     claim = outcome.certificate
     if run.config.faults and claim is not None and claim.status in CLAIMED:
         assert claim.status == "certified_conditional"
-        assert "peers that lied" in str(claim)
+        assert "peers that lied" in claim.to_text()
 
 
 def test_the_command_lists_who_serves_each_trainer(capsys):
@@ -135,7 +135,7 @@ def same_release(monkeypatch):
 def look_alike(protocol, request, *runs):
     one, other = (unlearn(run, request, protocol) for run in runs)
     assert one.certificate.status in CLAIMED
-    assert str(one.certificate) == str(other.certificate)
+    assert one.certificate.to_text() == other.certificate.to_text()
     return same_state(one.state, other.state) and same_state(later(one), later(other))
 
 

@@ -115,7 +115,7 @@ def public(done, folder, name):
     certificate, ledger = done.outcome.certificate, done.after.ledger
     ledger.save(folder / name)
     return (
-        None if certificate is None else (str(certificate), certificate.to_json()),
+        None if certificate is None else (certificate.to_text(), certificate.to_json()),
         (str(ledger), ledger.table(), (folder / name).read_bytes()),
         (done.after.params.shape, done.after.params.dtype),
     )

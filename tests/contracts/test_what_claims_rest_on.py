@@ -155,7 +155,7 @@ def test_frozen_statistics_are_part_of_what_retraining_claims(saw, status):
     request = ForgetRequest.samples(peer=1, indices=[0])
     certificate = unlearn(run, request, "retrain").certificate
     assert certificate.status == status
-    assert ("constants of the model" in str(certificate)) == (saw != "no_data")
+    assert ("constants of the model" in certificate.to_text()) == (saw != "no_data")
 
 
 class Masked(nn.Module):

@@ -77,7 +77,7 @@ def test_the_head_on_random_features_is_certified():
     run = trained(DATA.with_features("random", width=30))
     certificate = unlearn(run, REQUEST, HEAD).certificate
     assert certificate.status == "certified"
-    text = str(certificate)
+    text = certificate.to_text()
     assert "only, without training data" in text
 
 
@@ -87,7 +87,7 @@ def test_an_extractor_from_elsewhere_is_taken_on_trust():
     assert certificate.status == "certified_conditional"
     assert certificate.epsilon == 1.0
     assert certificate.reasons == ("feature extractor: assumed",)
-    assert "stated, not checked" in str(certificate)
+    assert "stated, not checked" in certificate.to_text()
 
 
 def test_an_extractor_that_saw_the_rows_proves_nothing():

@@ -136,7 +136,7 @@ def test_retraining_is_exact_iff_it_ignores_the_forgotten_rows(options, asked, s
         )
         assert outcome.certificate.status == status
         assert (
-            "scale of the features" in str(outcome.certificate)
+            "scale of the features" in outcome.certificate.to_text()
             or "statistics" in options
         )
         digests.add(outcome.as_run().digest)

@@ -2,6 +2,7 @@
 
 import json
 
+import numpy as np
 import pytest
 from networks import blobs
 
@@ -98,7 +99,8 @@ def test_the_costs_are_stored_until_erasure(how, tmp_path, caplog):
         traffic = dfl.load_run(tmp_path, data=DATA).traffic()
         assert traffic.unknown == ("r0", "r1")
         assert "the cost of r0, r1 is unknown" in repr(traffic)
-        assert "totals are too low" in caplog.text
+        assert np.isnan([traffic.bytes[-1], traffic.messages[-1]]).all()
+        assert traffic.bytes[0] == 8 * MESSAGE  # before the first request
 
 
 def test_a_run_that_was_saved_without_costs_says_so(tmp_path):
@@ -114,4 +116,7 @@ def test_a_run_that_was_saved_without_costs_says_so(tmp_path):
             figure.legends[0].texts[0].get_text() == "old (cost of 2 requests unknown)"
         )
     frame = figure.frame()
-    assert frame["bytes"].isna().tolist() == (frame["request"] != "").cummax().tolist()
+    assert (
+        frame["cost-payload-bytes"].isna().tolist()
+        == (frame["request"] != "").cummax().tolist()
+    )

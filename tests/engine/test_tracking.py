@@ -125,7 +125,7 @@ def test_forgetting_is_written_once_with_its_claim(tmp_path):
         if world == "after":
             (told,) = events.Tensors(texts[0])
             text = told.tensor_proto.string_val[0].decode()
-            assert str(outcome.certificate) in text
+            assert outcome.certificate.to_text() in text
 
 
 def test_an_experiment_s_file_asks_for_it_and_going_on_doubles_nothing(tmp_path):

@@ -83,7 +83,10 @@ def test_the_frame_has_scores_costs_and_claims(run, result):
         score = peer_scores(run.model, network.state.params, run.data).mean()
         assert frame.loc[name, "test-accuracy"] == pytest.approx(score)
     assert frame.loc["newton-fisher", "epsilon"] == newton.certificate.epsilon
-    assert frame.loc["newton-fisher", "gradients"] == newton.cost.gradient_evaluations
+    assert (
+        frame.loc["newton-fisher", "cost-gradient-evaluations"]
+        == newton.cost.gradient_evaluations
+    )
     assert math.isnan(frame.loc["fine-tune", "epsilon"])
 
 
@@ -118,7 +121,12 @@ def test_terminal_frame_and_report_show_the_four_costs(result, tmp_path):
         "1,234 5.67 MB 3 8.9 s no certificate",
         ["1,234", "5.67 MB", "3", "8.9 s"],
     )
-    columns = ["gradients", "bytes", "computing-peers", "simulated-seconds"]
+    columns = [
+        "cost-gradient-evaluations",
+        "cost-payload-bytes",
+        "cost-computing-peers",
+        "cost-simulated-seconds",
+    ]
     assert list(shown.to_frame().loc["fine-tune", columns]) == [1234, 5.67e6, 3, 8.9]
 
 
@@ -133,7 +141,7 @@ def test_an_outcome_stored_without_its_peers_shows_them_as_unknown(run, tmp_path
     old = ProtocolComparison(run=saved, outcomes=tuple(load_outcomes(saved)))
     line, cells = cost_cells(old, tmp_path, "fine-tune")
     assert line.split()[3] == cells[2] == "-"
-    assert math.isnan(old.to_frame().loc["fine-tune", "computing-peers"])
+    assert math.isnan(old.to_frame().loc["fine-tune", "cost-computing-peers"])
 
 
 @pytest.mark.long
@@ -182,7 +190,7 @@ def test_columns_are_named_by_their_metric_and_rr_du_is_spelled_out(run):
     assert re.search(
         r"forget +test +retain\n +accuracy +accuracy +accuracy", str(found)
     )
-    for text in (str(found), report_page(found)):
+    for text in (found.legend, report_page(found)):
         assert "randomized-restart decentralized unlearning (RR-DU)" in text
         assert all(f"{part} accuracy" in text for part in ("forget", "test", "retain"))
 
@@ -325,7 +333,7 @@ def test_a_figure_does_not_hide_that_few_gradients_took_long():
     def texts(**options):
         return " ".join(t.get_text() for t in result.plot(**options).axes[0].texts)
 
-    seconds = result.to_frame()["simulated-seconds"]
+    seconds = result.to_frame()["cost-simulated-seconds"]
     assert seconds["newton-fisher"] > seconds["retrain"] > seconds["fine-tune"]
     assert "in simulated time: newton-fisher." in result.plot(size="column").caption
     assert f"{seconds['newton-fisher']:.1f} s" in texts(costs=["time"])

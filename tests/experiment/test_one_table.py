@@ -260,7 +260,7 @@ def test_no_metric_depends_on_the_order_of_the_protocols(reference):
     first, *others = (
         compare(run, PEER, order, metrics=names, reference=reference)
         .to_frame()
-        .drop(columns="seconds")
+        .drop(columns="cost-wall-seconds")
         for order in (protocols, protocols[::-1], [*protocols[1:], protocols[0]])
     )
     for frame in others:

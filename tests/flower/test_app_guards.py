@@ -40,7 +40,7 @@ def test_an_app_that_hides_it_gets_no_exact_claim():
     assert torch.equal(outcome.state.params, run.state.params)
     for claim in (outcome.certificate, unlearn(run, PEER, "retrain").certificate):
         assert claim.status == "certified_conditional"
-        assert "only its num-examples was checked" in " ".join(str(claim).split())
+        assert "only its num-examples was checked" in " ".join(claim.to_text().split())
 
 
 def test_the_network_is_not_rewound():

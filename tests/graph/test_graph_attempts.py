@@ -153,7 +153,7 @@ def test_numbers_that_were_measured_are_evidence_and_in_no_certificate():
         outcome = forget(before, GRAPH(nodes=[5]), method).outcome
         (measured,) = outcome.evidence.measured
         assert measured.value == outcome.info[key] > 0
-        shown = outcome.certificate.to_json() + str(outcome.certificate)
+        shown = outcome.certificate.to_json() + outcome.certificate.to_text()
         assert str(measured.value)[:6] not in shown
         assert f"{measured.name} = not disclosed   set, held" in shown
 

@@ -89,7 +89,7 @@ def check(run, attempt):
     assert outcome.state.params.isfinite().all()
     certificate = outcome.certificate
     if certificate is not None:
-        assert str(certificate)
+        assert certificate.to_text()
         assert certificate.to_json()
         claims = certificate.status in ("exact", "certified", "certified_conditional")
         assert claims or certificate.epsilon is None

@@ -26,7 +26,7 @@ def test_retraining_is_exact_only_on_a_base_model_that_saw_no_data(kind, saw, st
     run = simulate("complete", data, model, SimulationConfig.plain(rounds=1))
     certificate = unlearn(run, ForgetRequest.samples(0, [1]), "retrain").certificate
     assert certificate.status == status
-    assert (f"{kind.__name__}(..., saw=" in str(certificate)) == (saw is None)
+    assert (f"{kind.__name__}(..., saw=" in certificate.to_text()) == (saw is None)
     assert model.lasting_condition == model.condition
 
 

@@ -192,7 +192,7 @@ def test_a_bound_on_the_steps_is_lowered():
     run = simulate("ring", data(), model(), CONFIG)
     outcome = unlearn(run, REQUEST, Lamri2026(hops=20))
     assert outcome.certificate.status == "heuristic"
-    assert "batch normalization" in str(outcome.certificate)
+    assert "batch normalization" in outcome.certificate.to_text()
     assert outcome.module(0)[1].num_batches_tracked > 10
 
 

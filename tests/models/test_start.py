@@ -128,5 +128,5 @@ def test_retraining_claims_no_more_than_its_start_allows(fields, status):
     request = ForgetRequest.samples(peer=1, indices=[0])
     certificate = unlearn(run, request, "retrain").certificate
     assert certificate.status == status
-    named = "weights and constants of the model" in str(certificate)
+    named = "weights and constants of the model" in certificate.to_text()
     assert named == (status != "exact")

@@ -119,7 +119,8 @@ def places_of_comparison(result, tmp_path):
 
 def places_of_study(result, tmp_path):
     name = result.to_frame().query("world == 'after'")["method"].iloc[0]
-    yield "table of the study", line_of(result, name)
+    printed = str(result).splitlines()  # a row may begin with its setting
+    yield "table of the study", next(x for x in printed if f" {name} " in x and said(x))
     yield "frame of the study", of_frame(result.to_frame())
     yield "summary of the study", of_frame(result.view.summary())
     for plot in ("lines", "comparison"):

@@ -83,12 +83,18 @@ def accuracy(figure, frame, result):
 
 def accuracy_bytes(figure, frame, result):
     close(frame["mean"], result.run.history.accuracy.mean(axis=1))
-    close(frame["bytes"], result.run.traffic().bytes)
-    assert_drawn(figure, [*frame["mean"], *frame["bytes"]])
+    close(frame["cost-payload-bytes"], result.run.traffic().bytes)
+    assert_drawn(figure, [*frame["mean"], *frame["cost-payload-bytes"]])
 
 
 def comparison_bars(figure, frame, result):
-    for column in ("test-accuracy", "gap", "gradients", "bytes", "epsilon"):
+    for column in (
+        "test-accuracy",
+        "gap",
+        "cost-gradient-evaluations",
+        "cost-payload-bytes",
+        "epsilon",
+    ):
         close(frame[column], by_name(result, column, frame["name"]))
     assert {f"{100 * x:.1f} %" for x in frame["test-accuracy"]} <= set(texts(figure))
 
@@ -120,8 +126,11 @@ def requests(figure, frame, result):
     served = frame[frame["request"] != ""]
     training = result.run.traffic().bytes[-1]
     close(served["mean"], by_name(result, "test-accuracy", served["series"]))
-    close(served["bytes"], training + by_name(result, "bytes", served["series"]))
-    assert_drawn(figure, [*frame["mean"], *frame["bytes"]])
+    close(
+        served["cost-payload-bytes"],
+        training + by_name(result, "cost-payload-bytes", served["series"]),
+    )
+    assert_drawn(figure, [*frame["mean"], *frame["cost-payload-bytes"]])
 
 
 def influence_course(figure, frame, result):
@@ -161,7 +170,10 @@ def methods(figure, frame, result):
         scores = 100 * by_name(result, metric, own["name"])
         close(own["score"], scores)
         close(own["mean"], scores - 100 * by_name(result, metric, ["retrained"]))
-    close(frame["gradients"], by_name(result, "gradients", frame["name"]))
+    close(
+        frame["cost-gradient-evaluations"],
+        by_name(result, "cost-gradient-evaluations", frame["name"]),
+    )
     assert_drawn(figure, frame["mean"])
 
 

@@ -22,12 +22,7 @@ METRICS = {
     "left (points)": "signal-left",
     "accuracy (points)": "accuracy-change",
 }
-OF_A_COMPARISON = {
-    **METRICS,
-    **{"gradients": "gradients", "bytes": "bytes"},
-    **{"peers": "computing-peers", "time": "simulated-seconds"},
-}
-OF_A_STUDY = {
+COLUMNS = {
     **METRICS,
     **{"gradients": "cost-gradient-evaluations", "bytes": "cost-payload-bytes"},
     **{"peers": "cost-computing-peers", "time": "cost-simulated-seconds"},
@@ -79,9 +74,9 @@ def printed_rows(result):
     assert all(cell in printed for row in rows for cell in row)
     head, *exported = markdown_rows(result)
     assert head == list(table.head)
-    assert [row for row in exported if row != head] == rows
+    assert [row for row in exported if row != head] == [*map(table._padded, rows)]
     latex = re.sub(r"\\textbf\{(.*?)\}", r"\1", result.to_latex())
-    for row in rows:
+    for row in (row for row in rows if len(row) == len(head)):
         cells = (escape_latex(cell.replace(" ± ", "±")) for cell in row)
         assert " & ".join(cells) + r" \\" in latex
     return head, rows
@@ -101,7 +96,7 @@ def test_all_outputs_of_a_comparison_have_the_printed_cells(kind, tmp_path):
     frame = result.to_frame()
     assert frame.index[-1] == "at-peer.salun.mean_delta"
     for cells, record in zip(rows, frame.to_dict("records"), strict=True):
-        assert_row(head, cells, record, OF_A_COMPARISON)
+        assert_row(head, cells, record, COLUMNS)
     titles, *shown = report_rows(result.write_report(tmp_path / "report.html"))
     for k, title in enumerate(head[1:], start=1):
         place = titles.index(title.removesuffix(" (%)"))
@@ -121,12 +116,12 @@ def test_all_outputs_of_a_study_have_the_printed_cells(kind, axes, tmp_path):
     texts = {"guarantee": "", "matches-retraining": ""}
     for frame in (result.to_frame(), stored.fillna(texts)):
         for cells, record in zip(rows, frame.to_dict("records"), strict=True):
-            assert_row(head, cells, record, OF_A_STUDY)
+            assert_row(head, cells, record, COLUMNS)
     reported = report_rows(dfl.write_report(result.view, tmp_path / "report.html"))
     assert all(row in reported for row in (head, *rows))
     plotted = set(dfl.plot(result, "comparison", size=12).frame()["metric"])
     assert any(name.startswith("mia-") for name in plotted)
-    assert plotted <= {OF_A_STUDY.get(title) for title in head}
+    assert plotted <= {COLUMNS.get(title) for title in head}
 
 
 def test_a_sweep_prints_a_named_attack_without_a_reference(tmp_path):

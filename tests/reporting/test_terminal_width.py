@@ -44,12 +44,13 @@ def test_a_terminal_without_a_usable_width_gets_one(columns, width):
 def test_a_certificate_wraps_in_a_terminal_and_keeps_every_word(comparison, columns):
     certificate = comparison["newton-fisher"].certificate
     text, notebook = certificate.to_text(), certificate._repr_html_()
+    unwrapped = str(certificate)
     with terminal(columns):
         wrapped = str(certificate)
         assert (certificate.to_text(), certificate._repr_html_()) == (text, notebook)
         assert widest("\n".join(certificate_lines(comparison.outcomes))) <= columns
-    assert columns - 10 < widest(wrapped) <= columns < widest(text)
-    assert wrapped.split() == text.split()
+    assert columns - 10 < widest(wrapped) <= columns < widest(unwrapped)
+    assert wrapped.split() == unwrapped.split()
 
 
 @pytest.mark.parametrize("columns", [50, 60, 80])
@@ -80,6 +81,8 @@ def test_redirected_text_does_not_depend_on_the_window(comparison, monkeypatch, 
     monkeypatch.setenv("COLUMNS", "50")
     monkeypatch.setattr(output, "common", output.CommonOptions(quiet=True))
     assert str(comparison) == table
-    assert str(outcome.certificate) == outcome.certificate.to_text()
+    assert str(outcome.certificate).splitlines()[:3] == list(
+        outcome.certificate.summary
+    )
     output.print_outcome(outcome, comparison.tables[0])
     assert 90 < widest(capsys.readouterr().out) <= 100

@@ -144,7 +144,7 @@ def test_laps_attain_their_bound_and_keep_it(tight, monkeypatch):
     for name in ("_AFFORDABLE_HOPS", "_LEAST_LAP_HOPS"):
         monkeypatch.setattr(walk_hyperparameters, name, 0)
     outcome = unlearn(tight.opposite_minimizers(0), tight.REQUEST, RrDu())
-    assert "in laps" in str(outcome.certificate)
+    assert "in laps" in outcome.certificate.to_text()
     check_tight_audit(tight, monkeypatch, tight.opposite_minimizers, RrDu())
 
 

@@ -189,7 +189,7 @@ def published(outcome, seen):
         for k, m in enumerate(outcome.messages)
     ]
     return {
-        "text": str(certificate),
+        "text": certificate.to_text(),
         "json": certificate.to_json(),
         "ledger": outcome.ledger.head,
         "accounts": str(outcome.ledger),

@@ -292,7 +292,7 @@ def test_after_other_protocols_the_line_covers_only_training(run):
     line = unlearn(run, ONE, "noisy-fine-tune").certificate.exposure[-1]
     assert "all it received before the request" in line
     plain = unlearn(private_run(trainer=DSgd()), ONE, "retrain")
-    assert "next door" not in str(plain.certificate)
+    assert "next door" not in plain.certificate.to_text()
 
 
 @pytest.mark.long

@@ -42,7 +42,7 @@ def run():
 
 
 def value(outcome, metric, world="after"):
-    rows = evaluate(outcome, metric, worlds=world).to_frame()
+    rows = evaluate(outcome, metric, worlds=world).frame
     return rows[rows.peer == -1].value.item()
 
 

@@ -130,7 +130,7 @@ def test_a_protocol_that_declares_nothing_ends_earlier_guarantees(silent):
         None,
         1,
     )
-    assert "it is not known what silent read" in str(claim)
+    assert "it is not known what silent read" in claim.to_text()
     assert spent(after(trained(PRIVATE), silent), "*") == math.inf
 
 
@@ -148,7 +148,7 @@ def test_a_protocol_is_given_only_the_older_state_that_it_declares(silent, monke
 def test_a_noiseless_rewind_ends_the_certificate_and_the_account():
     run = after(trained("one peer"), NOISY, NOISELESS)
     assert statuses(run) == ["heuristic", None]
-    assert "at-peer.r2d started from older state" in str(run.certificates[0])
+    assert "at-peer.r2d started from older state" in run.certificates[0].to_text()
     assert spent(run) == math.inf
     with pytest.raises(PrivacyBudgetExceededError, match="before the noise of request"):
         after(with_budget(trained("one peer"), 5.0), NOISY, NOISELESS)
@@ -319,7 +319,7 @@ def test_a_stored_run_says_that_a_certificate_was_issued_wrongly(tmp_path):
     steps += [(FIRST, OneShotNewton()), (ForgetRequest.whole_peer(2), Retrain())]
     run = stored_without_events(trained("ridge per class"), tmp_path / "run", *steps)
     assert statuses(reopened(run)) == ["heuristic", "heuristic", "exact"]
-    assert "removed the class at all peers" in str(reopened(run).certificates[0])
+    assert "removed the class at all peers" in reopened(run).certificates[0].to_text()
 
 
 @pytest.mark.parametrize("protocol", [NEWTON, AFRESH])

@@ -152,7 +152,7 @@ def benchmark(
         told = {"folder": str(folder), "rows": rows, "notes": list(result.notes)}
         print_json(told)
     else:
-        for line in str(result).splitlines():
+        for line in result.to_text().splitlines():
             print_even_if_quiet(line)
         tables = "benchmark.csv" if crash else "benchmark.tex, .md, .csv"
         print_info(f"Tables: {display_path(folder / tables)}")

@@ -31,20 +31,24 @@ class Traffic:
     """Cumulative communication cost after each of the rounds 1 to T, shape ``(T,)``.
 
     Lost messages are included, and ``bytes`` includes headers. ``unknown`` has the ids
-    of the requests whose cost is missing from both.
+    of the requests whose cost is unknown; both totals are NaN from the first on.
     """
 
     rounds: NDArray[np.int64]
-    messages: NDArray[np.int64]
-    bytes: NDArray[np.int64]
+    messages: NDArray[np.int64 | np.float64]
+    bytes: NDArray[np.int64 | np.float64]
     unknown: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         """Return the totals."""
-        lacking = f"; the cost of {first_few(self.unknown)} is unknown"
+        rounds = f"{self.rounds[-1:].sum():,} rounds"
+        if self.unknown:
+            return (
+                f"Traffic({rounds}; the cost of {first_few(self.unknown)} is unknown)"
+            )
         return (
             f"Traffic({self.messages[-1:].sum():,} messages, {self.bytes[-1:].sum():,} "
-            f"bytes in {self.rounds[-1:].sum():,} rounds{lacking * bool(self.unknown)})"
+            f"bytes in {rounds})"
         )
 
 

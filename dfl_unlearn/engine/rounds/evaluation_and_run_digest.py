@@ -4,7 +4,7 @@ import hashlib
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -16,6 +16,7 @@ from torch import Tensor
 import dfl_unlearn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.roster import as_key
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.subsampled_test_set import Rows, subsample_test_set
 from dfl_unlearn.data.target_units import error_unit
@@ -41,8 +42,27 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.flat import FlatModel
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 # round, loss, accuracy, consensus, seconds, simulated seconds (NaN if unknown)
 Evaluated = tuple[int, NDArray[np.float64], NDArray[np.float64], float, float, float]
+
+
+class Scored(NamedTuple):
+    """What a run tells its history about the numbers in it.
+
+    Attributes:
+        score: ``TrainedRun.score``.
+        names: The peers' names; () for their positions.
+        joined: For each peer that joined, the rounds that were completed by then.
+        left: The same for each peer that left.
+    """
+
+    score: str = "accuracy"
+    names: Sequence[str] = ()
+    joined: Mapping[int, int] = {}
+    left: Mapping[int, int] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,6 +101,49 @@ class History:
         """The last evaluation alone."""
         return rows_to_history(history_to_rows(self)[-1:])
 
+    def describe(self, scored: Scored) -> None:
+        """Note what ``to_frame`` needs to know of the run."""
+        vars(self)["_scored"] = scored
+
+    def to_frame(self, *, peers: bool = False) -> "pd.DataFrame":
+        """Return one row per evaluated round.
+
+        Args:
+            peers: Whether each peer that was present has its own rows, with its name
+                under ``peer``, and no values of the whole network.
+
+        Returns:
+            The columns ``round``, the test score under its metric's name (such as
+            ``test-accuracy``, or ``test-mse``, which is positive), ``batch-loss``,
+            ``consensus-distance``, ``cost-wall-seconds`` and
+            ``cost-simulated-seconds``.
+        """
+        import pandas as pd
+
+        validate.of_type(bool, peers=peers)
+        score, names, joined, left = vars(self).get("_scored", Scored())
+        sign = -1.0 if score in ("mse", "loss") else 1.0
+        values = {f"test-{score}": sign * self.accuracy, "batch-loss": self.loss}
+        count = self.accuracy.shape[1]
+        first = np.array([joined.get(peer, -1) for peer in range(count)])
+        last = np.array([left.get(peer, np.inf) for peer in range(count)])
+        is_present = (first < self.rounds[:, None]) & (self.rounds[:, None] <= last)
+        if peers:
+            keys = pd.Series([*map(as_key, names)] or range(count)).to_numpy()
+            places, positions = np.nonzero(is_present)
+            front = {"round": self.rounds[places], "peer": keys[positions]}
+            return pd.DataFrame(front | {k: x[is_present] for k, x in values.items()})
+        simulated = np.nan if self.simulated_seconds is None else self.simulated_seconds
+        return pd.DataFrame(
+            {
+                "round": self.rounds,
+                **{k: x.mean(axis=1, where=is_present) for k, x in values.items()},
+                "consensus-distance": self.consensus,
+                "cost-wall-seconds": self.seconds,
+                "cost-simulated-seconds": simulated,
+            }
+        )
+
 
 class DeferredHistory(History):
     """A history of which only the last round was evaluated.
@@ -95,7 +158,8 @@ class DeferredHistory(History):
     def __getattribute__(self, name: str) -> Any:
         """Compute the arrays when the first of them is read."""
         if name in _ARRAYS and name not in vars(self):
-            vars(self).update(vars(vars(self)["_repeat"]()))
+            whole = vars(self)["_repeat"]()
+            vars(self).update({key: getattr(whole, key) for key in _ARRAYS})
         return super().__getattribute__(name)
 
     def __repr__(self) -> str:

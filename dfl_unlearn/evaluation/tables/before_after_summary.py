@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
@@ -138,8 +139,8 @@ def _summarize_group(
             names[row["peer"]] = row.get("name", "")
     reference = network.get("reference")
     measured = any(value is not None for value in network.values())
-    lacks_reference = metric.startswith(ATTACKS) and reference is None
-    withheld = lacks_reference and metric not in named
+    is_lone = is_lone_attack(metric, reference)
+    withheld = is_lone and metric not in named
     worst = None if withheld else _worst_peer(peers, metric, over, unit)
     after = list(peers["after"].values())
     modes = {row.get(INFLUENCE_MODE, "") for row in rows}
@@ -157,13 +158,44 @@ def _summarize_group(
         worst=None if worst is None else peers["after"][worst],
         worst_peer=worst,
         spread=float(np.std(after)) if after and not withheld else None,
-        note="no reference" if lacks_reference and measured else describe_modes(modes),
+        note="no reference" if is_lone and measured else describe_modes(modes),
         settings=settings,
         worst_name="" if worst is None else names[worst],
     )
 
 
-def ranking_direction(
+def is_lone_attack(metric: str, retrained: float | None) -> bool:
+    """Return whether a metric is an attack that lacks the retrained model's value.
+
+    Its values then say little, and are withheld unless the user has named it.
+    """
+    is_known = retrained is not None and math.isfinite(retrained)
+    return metric.startswith(ATTACKS) and not is_known
+
+
+def worst_index(
+    values: ArrayLike, retrained: ArrayLike, metric: str, over: str, unit: str
+) -> int | None:
+    """Return the place of the first worst value of some peers or seeds; None if none.
+
+    ``retrained`` has the retrained model's value in each place. NaN is a missing value.
+    """
+    values = np.asarray(values, dtype=np.float64)
+    is_known = ~np.isnan(values)
+    if not is_known.any():
+        return None
+    is_paired = bool(np.isfinite(retrained)[is_known].all())
+    direction = _ranking_direction(metric, over, unit, has_reference=is_paired)
+    if metric in AGAINST_TWIN:  # 0 is best, and an overshoot is negative
+        badness = np.abs(values)
+    elif direction == "retrained":
+        badness = np.abs(values - np.asarray(retrained))
+    else:
+        badness = -values if direction == "higher" else values
+    return int(np.flatnonzero(is_known)[badness[is_known].argmax()])
+
+
+def _ranking_direction(
     metric: str, over: str, unit: str, *, has_reference: bool
 ) -> Direction:
     """Return the direction by which the worst peer or seed is chosen.
@@ -186,16 +218,11 @@ def _worst_peer(
     peers: dict[str, dict[int, float]], metric: str, over: str, unit: str
 ) -> int | None:
     """Return the worst peer after the request; ties go to the lowest index."""
-    after, reference = peers["after"], peers["reference"]
-    if not after:
-        return None
-    if metric in AGAINST_TWIN:  # 0 is best, and an overshoot is negative
-        return max(sorted(after), key=lambda i: abs(after[i]))
-    paired = after.keys() <= reference.keys()
-    direction = ranking_direction(metric, over, unit, has_reference=paired)
-    if direction == "retrained":
-        return max(sorted(after), key=lambda i: abs(after[i] - reference[i]))
-    return (min if direction == "higher" else max)(sorted(after), key=after.__getitem__)
+    order = sorted(peers["after"])
+    after = [peers["after"][peer] for peer in order]
+    retrained = [peers["reference"].get(peer, math.nan) for peer in order]
+    place = worst_index(after, retrained, metric, over, unit)
+    return None if place is None else order[place]
 
 
 def _finite_or_none(value: float) -> float | None:

@@ -22,6 +22,7 @@ from dfl_unlearn._core.key_value_format import (
     distinguishing_settings,
     distinguishing_settings_by_group,
 )
+from dfl_unlearn._core.roster import as_key
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.metrics import WORLDS, World
@@ -177,9 +178,33 @@ class ResultsTable:
         """A new pandas frame with one row per value and the table's ``columns``."""
         return self._frame(self.columns)
 
-    def to_frame(self) -> "pd.DataFrame":
-        """Return ``frame``; the alias matches the API of comparisons."""
-        return self.frame
+    def to_frame(self, *, peers: bool = False) -> "pd.DataFrame":
+        """Return one row per model and one column per metric, as a comparison does.
+
+        Args:
+            peers: Whether each peer has its own rows, with its name under ``peer``.
+
+        Returns:
+            The columns ``case``, ``method``, ``request``, ``seed``, ``world``, any that
+            tell rows apart besides, and the metrics.
+        """
+        validate.of_type(bool, peers=peers)
+        frame = self.frame.rename(columns={"protocol": "method"})
+        frame = frame[(frame["peer"] != NETWORK) == peers]
+        keys = ["case", "method", "request", "seed", "world"]
+        keys += [column for column in ("settings", "run") if column in frame]
+        if frame.duplicated([*keys, "peer", "metric"]).any():
+            keys.append("round")
+        keys += ["peer", *["name"] * ("name" in frame)] * peers
+        # Rows that differ only in their value stay apart.
+        frame["repeat"] = frame.groupby([*keys, "metric"]).cumcount()
+        values = frame.set_index([*keys, "repeat", "metric"])["value"]
+        wide = values.unstack().reindex(values.index.droplevel("metric").unique())
+        wide = wide[list(frame["metric"].unique())].reset_index().drop(columns="repeat")
+        if "name" in keys:
+            names = zip(wide.pop("name"), wide["peer"], strict=True)
+            wide["peer"] = [as_key(name or str(peer)) for name, peer in names]
+        return wide.rename_axis(columns=None)
 
     def _cells(self, columns: tuple[str, ...]) -> dict[str, list[Any]]:
         return {c: self._column(c) for c in columns}

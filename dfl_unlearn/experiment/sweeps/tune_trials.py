@@ -17,6 +17,7 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import protocol_table
 from dfl_unlearn.experiment.sweeps.search_design import Candidate
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import StoredTrial
+from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.matching_retraining import (
     ACCURACY_MARGIN,
     KEPT,
@@ -24,7 +25,8 @@ from dfl_unlearn.reporting.results.matching_retraining import (
     excess,
     signal_metric,
 )
-from dfl_unlearn.reporting.results.merged_trials import method_row
+from dfl_unlearn.reporting.results.merged_trials import method_row, reference_row
+from dfl_unlearn.reporting.results.seed_summaries import NO_VALUE
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.protocol_json import protocol_or_stored
@@ -164,10 +166,7 @@ class TrialReader:
             **given,
             reason=reason,
             settings=frozenset(map(_setting_of, done)),
-            scores={
-                name: fmean(t.scores["after"].get(name, math.nan) for t in done)
-                for name in self._metrics
-            },
+            scores={name: _mean_of_all(row, name) for name in self._metrics},
             objective=fmean(self._objective(trial, "after") for trial in done),
             untouched=fmean(self._objective(trial, "before") for trial in done),
             cost=max(self._relative(trial, "cost") for trial in done),
@@ -177,11 +176,9 @@ class TrialReader:
             time_is_lower_bound=row.time_is_lower_bound,
             bytes=max(self._relative(trial, "cost", "bytes") for trial in done),
             time=max(self._relative(trial, "cost", "time") for trial in done),
-            accuracy=fmean(t.scores["after"].get(KEPT, math.nan) for t in done),
+            accuracy=_mean_of_all(row, KEPT),
             left=_mean_left(done),
-            untouched_accuracy=fmean(
-                t.scores.get("before", {}).get(KEPT, math.nan) for t in done
-            ),
+            untouched_accuracy=_mean_of_all(reference_row(done, "before")[0], KEPT),
         )
 
     def _of(self, protocol: UnlearningProtocol) -> list[StoredTrial]:
@@ -230,6 +227,12 @@ def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:
         return True
     # A calibrated epsilon differs by rounding.
     return bool(first.epsilon) and trial.epsilon > first.epsilon * (1 + 1e-6)
+
+
+def _mean_of_all(row: Row, metric: str) -> float:
+    """Return a row's mean; NaN if a run has no value, since that could flatter it."""
+    cell = row.cells.get(metric, NO_VALUE)
+    return cell.mean if cell.count == row.runs else math.nan
 
 
 def _mean_left(trials: Sequence[StoredTrial]) -> float:

@@ -50,16 +50,17 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.cost import COST_COLUMNS
 
 _REFERENCE_FILL = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
 _SMALLEST = 5  # points
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
 _COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
-    "gradients": ("gradient evaluations", "gradient_evaluations", format_count),
-    "bytes": ("bytes sent", "payload_bytes", format_bytes),
-    "messages": ("messages sent", "messages", format_count),
-    "peers": ("computing peers", "computing_peers", format_count),
-    "time": ("simulated time", "simulated_seconds", "{:,.1f} s".format),
+    "gradients": ("gradient evaluations", "cost-gradient-evaluations", format_count),
+    "bytes": ("bytes sent", "cost-payload-bytes", format_bytes),
+    "messages": ("messages sent", "cost-messages", format_count),
+    "peers": ("computing peers", "cost-computing-peers", format_count),
+    "time": ("simulated time", "cost-simulated-seconds", "{:,.1f} s".format),
 }
 
 
@@ -101,7 +102,8 @@ def comparison(
         metrics: Any metrics of the printed table. None shows the best indicator of
             forgetting, the test metric, and any passed to ``compare``.
         costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
-            (simulated). None is the first, or the first two on a wide figure.
+            (simulated), also by their columns' names. None is the first, or the first
+            two on a wide figure.
         notes: Whether the caption has the table's notes, and names the protocols that
             are slower than retraining.
 
@@ -119,8 +121,10 @@ def comparison(
     if costs is None:
         costs = ["gradients"] if narrow else ["gradients", "bytes"]
     validate.of_type((list, tuple), why="e.g. ['time']", costs=costs)
+    words = {metric: word for word, (_, metric, _) in _COSTS.items()}
     for name in costs:
-        validate.one_of(tuple(_COSTS), costs=name)
+        validate.one_of((*_COSTS, *words), costs=name)
+    costs = [words.get(name, name) for name in costs]
     colours = {
         id(outcome): view.styles[label].colour
         for label, outcome in zip(view.labels, view.outcomes, strict=True)
@@ -206,10 +210,9 @@ def _bar_columns(
             full,
             aim,
         )
-    for title, field, text in map(_COSTS.__getitem__, costs):
-        costs_of = (getattr(row.cost, field, None) for row in rows)
-        values = [math.nan if cost is None else cost for cost in costs_of]
-        is_time = field == "simulated_seconds"
+    for title, metric, text in map(_COSTS.__getitem__, costs):
+        values = [row.scores.get(metric, math.nan) for row in rows]
+        is_time = metric == "cost-simulated-seconds"
         bounds = [
             k for k, row in enumerate(rows) if is_time and row.time_is_lower_bound
         ]
@@ -231,7 +234,7 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
             column.metric: row.scores.get(column.metric)
             for column in table.printed_columns
         },
-        **{name: getattr(row.cost, cost[1], None) for name, cost in _COSTS.items()},
+        **{name: row.scores.get(name) for name in COST_COLUMNS},
         "claim": row.statement,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,

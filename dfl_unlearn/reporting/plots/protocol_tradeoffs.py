@@ -95,8 +95,7 @@ def _frame_rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
                 **vars(gap),
                 "unit": shown.unit,
                 "score": score,
-                "gradients": outcome.cost.gradient_evaluations,
-                "bytes": outcome.cost.payload_bytes,
+                **outcome.cost.columns(),
             }
 
 

@@ -186,7 +186,7 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
         f"The peers' mean {axes.get_ylabel()} against the bytes that all of them sent.",
     )
     legend_below(figure, list(axes.lines))
-    keep_rows(figure, lambda: series_rows(curves, "bytes", "mean"))
+    keep_rows(figure, lambda: series_rows(curves, "cost-payload-bytes", "mean"))
 
 
 @plots.register("consensus")

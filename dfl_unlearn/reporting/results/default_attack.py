@@ -39,8 +39,7 @@ def describe_chance(settings: Iterable[tuple[float, float]]) -> str:
     if len(known) == 1:
         ((centre, margin),) = known
         span = f"{max(centre - margin, 0):.3f} to {min(centre + margin, 1):.3f}"
-    else:
-        margins = sorted(f"{margin:.3f}" for _, margin in known)
-        ends = dict.fromkeys((margins[0], margins[-1]))
-        span = f"retraining's value ± {' to '.join(ends)}"
-    return f"MIA AUC of {span} is within chance"
+        return f"MIA AUC of {span} is within chance of retraining's value"
+    margins = sorted(f"{margin:.3f}" for _, margin in known)
+    ends = dict.fromkeys((margins[0], margins[-1]))
+    return f"MIA AUC of retraining's value ± {' to '.join(ends)} is within chance"

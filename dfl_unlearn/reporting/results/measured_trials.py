@@ -4,10 +4,13 @@ import math
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 
+import numpy as np
+
+from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.scored_backdoor import ambiguous_backdoor_note
 from dfl_unlearn.engine.sample_privacy import describe_weak_privacy
-from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
@@ -15,7 +18,7 @@ from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
-from dfl_unlearn.reporting.results.trial import Trial, Worlds
+from dfl_unlearn.reporting.results.trial import Measurement, Trial, Worlds
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
@@ -30,6 +33,7 @@ from dfl_unlearn.unlearning.summary.forgetting_scores import (
     ForgettingScores,
     forgets_poison,
 )
+from dfl_unlearn.unlearning.summary.outcome_frame import request_facts
 from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 
 _ORIGINAL_GRAPH = Note(
@@ -62,13 +66,15 @@ def measured_trials(
         modes = (row.get(INFLUENCE_MODE, "") for row in tables[k].rows)
         against_twin = network_scores(tables[k], controls.AGAINST_TWIN)["after"]
         is_poisoned = forgets_poison(view.run.data, request)
-        yield Trial(
+        trial = Trial(
             method=name,
             seed=view.run.config.public_seed,
             request_id=request.request_id,
             kind="poisoned" if is_poisoned else request.kind,
             attempt=Attempt.of(outcome, name),
             scores=scores[k],
+            measurements=_measurements(tables[k], metrics),
+            facts=request_facts(outcome),
             notes=(
                 *_protocol_notes(name, outcome, tables[k]),
                 *controls.protocol_notes(name, outcome, against_twin),
@@ -80,6 +86,25 @@ def measured_trials(
             influence_mode=joined_modes(modes),
             outcome=outcome,
         )
+        yield trial.withholding(view.shown_metrics)
+
+
+def _measurements(
+    table: ResultsTable, metrics: Container[str]
+) -> dict[tuple[str, str], Measurement]:
+    chosen = (row for row in table.rows if row["metric"] in metrics)
+    found = {}
+    for key, rows in grouped(((r["world"], r["metric"]), r) for r in chosen).items():
+        of_peers = [row for row in rows if row["peer"] != NETWORK]
+        found[key] = Measurement(
+            set=rows[0]["set"],
+            unit=rows[0]["unit"],
+            mode=rows[0].get(INFLUENCE_MODE, ""),
+            positions=[row["peer"] for row in of_peers],
+            names=[row.get("name", "") for row in of_peers],
+            values=np.array([row["value"] for row in of_peers]),
+        )
+    return found
 
 
 def notes_to_store(view: ResultsView) -> Iterator[CaseNote]:

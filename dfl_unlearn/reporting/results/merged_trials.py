@@ -5,11 +5,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn._core.roster import Peer
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Row, cost_scores
+from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Row
 from dfl_unlearn.reporting.results.default_attack import suitable_attack
 from dfl_unlearn.reporting.results.matching_retraining import match_of, signal_metric
-from dfl_unlearn.reporting.results.seed_summaries import Cell, aggregate_seeds
+from dfl_unlearn.reporting.results.seed_summaries import Cell, cells_of
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.unlearning.summary.forgetting_note import TRIGGER
 
@@ -25,11 +26,11 @@ def merge_trials(trials: Sequence[Trial]) -> tuple[Row, ...]:
 
 def method_row(trials: Sequence[Trial]) -> Row:
     """Return the row of one method's trials."""
-    done = tuple(trial for trial in trials if trial.attempt or trial.is_training)
+    done = tuple(trial for trial in trials if trial.has_result)
     return Row(
         method=trials[0].method,
         world="after",
-        cells=_cells([_scores_and_costs(trial) for trial in done]),
+        cells=cells_of(map(_scores_and_costs, done)),
         runs=len(done),
         trials=done,
         reason=next((trial.reason for trial in trials if trial.reason), ""),
@@ -42,7 +43,7 @@ def reference_row(trials: Sequence[Trial], world: World) -> tuple[Row, set[str]]
     Every protocol's trial measures that model again. A metric may depend on the
     protocol, since U-LiRA's shadow models unlearn with it, and then has no value here.
     """
-    runs = grouped((trial.run, trial) for trial in trials if trial.attempt)
+    runs = grouped((t.run, t) for t in trials if t.has_result and not t.is_training)
     measured = [
         _by_metric(trial.scores.get(world, {}) for trial in run)
         for run in runs.values()
@@ -52,11 +53,24 @@ def reference_row(trials: Sequence[Trial], world: World) -> tuple[Row, set[str]]
     row = Row(
         method=REFERENCES[world],
         world=world,
-        cells=_cells(shared),
+        cells=cells_of(shared),
         runs=len(runs),
         trials=tuple(run[0] for run in runs.values()),
     )
     return row, dependent
+
+
+def cells_by_peer(row: Row) -> list[tuple[Peer, dict[str, Cell]]]:
+    """Return each peer's name and its own cells of a row, over the runs it was in."""
+    runs: dict[tuple[int, Peer], dict[int, dict[str, float]]] = {}
+    for number, trial in enumerate(row.trials):
+        for metric in row.cells.keys() & trial.scores.get(row.world, {}):
+            own = trial.measurements[row.world, metric]
+            for k, value in enumerate(own.values.tolist()):
+                peer = own.positions[k], own.peer(k)
+                runs.setdefault(peer, {}).setdefault(number, {})[metric] = value
+    order = sorted(runs, key=lambda peer: peer[0])
+    return [(peer[1], cells_of(runs[peer].values())) for peer in order]
 
 
 def without_repeated_reference(rows: Sequence[Row]) -> tuple[Row, ...]:
@@ -100,7 +114,7 @@ def _judged_rows(rows: Sequence[Row], done: Sequence[Trial]) -> Iterator[Row]:
 
 def _scores_and_costs(trial: Trial) -> dict[str, float]:
     cost = trial.attempt.cost if trial.attempt else None
-    return {**(cost_scores(cost) if cost else {}), **trial.scores.get("after", {})}
+    return {**(cost.columns() if cost else {}), **trial.scores.get("after", {})}
 
 
 def _all_agree(values: Sequence[float]) -> bool:
@@ -111,13 +125,3 @@ def _all_agree(values: Sequence[float]) -> bool:
 
 def _by_metric(runs: Iterable[Mapping[str, float]]) -> dict[str, list[float]]:
     return grouped(item for scores in runs for item in scores.items())
-
-
-def _cells(runs: Sequence[Mapping[str, float]]) -> dict[str, Cell]:
-    if len(runs) == 1:  # a single value stays as it is, even if it is infinite
-        return {
-            metric: Cell(mean=x, std=math.nan, count=int(math.isfinite(x)), total=1)
-            for metric, x in runs[0].items()
-        }
-    values = _by_metric(runs)
-    return dict(zip(values, aggregate_seeds(values.items()), strict=True))

@@ -29,11 +29,11 @@ from dfl_unlearn.reporting.results.setting_labels import (
     format_settings,
     shortened,
 )
+from dfl_unlearn.reporting.results.stored_sweep import StoredSweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN, Case, shown
-from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
+from dfl_unlearn.reporting.results.sweep_dimensions import UNSET, Dimension
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import protocol_label
-from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
 
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
@@ -65,7 +65,7 @@ class StudyNames:
         titles: The name of each axis.
     """
 
-    def __init__(self, view: SweepView) -> None:
+    def __init__(self, view: StoredSweep) -> None:
         """Find what tells the cases apart."""
         titles = axis_display_names(view.axes, view.plans)
         self.titles = dict(zip(view.axes, titles, strict=True))
@@ -130,18 +130,19 @@ class StudyNames:
         texts: dict[Any, str] = {}
         for case in self._cases.values():
             value, name = case.point[axis], self._name(axis, case)
-            text = names[_key(value)]
+            text: str = names[_key(value)]
             if value is None and has_tables and not self._is_joined:
                 texts[""] = text  # the default, such as no schedule, has an empty cell
                 continue
             if not name and not isinstance(value, Mapping | list):
                 continue
             if varies_indices and not name and "kind" in value:
-                text = ValueName.of(describe_stated_request(value), text, *text.aliases)
-            texts[shown(value)] = text
+                text = ValueName.of(
+                    describe_stated_request(value), text, *names[_key(value)].aliases
+                )
             if axis in self._chosen:
-                rows = ", ".join(row for _, row in self.methods(case))
-                texts[shown(value)] = name or rows
+                text = name or ", ".join(row for _, row in self.methods(case))
+            texts["" if value is None else shown(value)] = text
         numbered = number_repeated_names(list(texts.values()))
         return {
             cell: ValueName.of(unique, cell, *getattr(text, "aliases", ()))
@@ -151,6 +152,8 @@ class StudyNames:
     def value_in(self, dimension: Dimension, cases: Sequence[str]) -> Any:
         """Return a dimension's value at a point; a given name replaces its kind."""
         value = dimension.value_in(cases)
+        if value is None and dimension.unset.issuperset(cases):
+            return UNSET
         if dimension.is_forget_set and value is not None:
             return self._sizes_of_forget_sets(dimension)[value]
         if dimension.path != f"{dimension.axis}.use":
@@ -193,7 +196,7 @@ class StudyNames:
                 yield StatedValue(case, field, form, self._name(axis, case))
 
 
-def _given_names(view: SweepView) -> dict[tuple[str, str], str]:
+def _given_names(view: StoredSweep) -> dict[tuple[str, str], str]:
     """Return the names from the user's dictionaries, by axis and value."""
     names = {}
     for folder, plan in zip(view.folders, view.plans, strict=True):

@@ -75,6 +75,7 @@ class Case:
         error: Why it failed, or "".
         traceback: Where it crashed; "" if it did not, or none was recorded.
         noted: Its ``notes``, each with the request and protocol that it concerns.
+        requests: The ``facts`` of its trials by the request's id, if it stores them.
         notes_by_label: Whether its notes name a protocol's label, not its attempt.
         algorithms: The release whose algorithms its sweep uses.
         options: By axis, the options in which its graph or data differ from others of
@@ -95,6 +96,7 @@ class Case:
     error: str = ""
     traceback: str = ""
     noted: tuple[CaseNote, ...] = ()
+    requests: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     notes_by_label: bool = False
     algorithms: int = RELEASE
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, repr=False)
@@ -310,7 +312,13 @@ def _read_case(place: Path) -> dict[str, Any]:
         fields = {k: entry[k] for k in ("request", "protocol", "error", "message")}
         _check_type(str, **fields)
         refused.append(Refused(**fields))
+    requests = told.get("requests", {})
+    _check_type(dict, requests=requests)
+    for facts in requests.values():
+        _check_type(dict, facts=facts)
+        _check_counts(**facts)
     return {
+        "requests": requests,
         "notes_by_label": "notes_by_label" in told,
         "noted": tuple(notes_from_json(told)),
         "digest": told["digest"],

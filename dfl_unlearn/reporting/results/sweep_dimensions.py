@@ -6,7 +6,6 @@ differ, such as ``epsilon``. They are columns of frames and axes of figures.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
 from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
@@ -20,13 +19,16 @@ from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,
 )
-from dfl_unlearn.reporting.results.setting_labels import entry_at
+from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.setting_labels import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_join import stored_config
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.topology_and_history import read_topology
 
 PEERS, GAP = "peers", "spectral-gap"
+UNSET = "default"
+"""What figures call an option of a protocol that is None."""
 _SIZE = "topology.n"
 _WORDS = {"unlearning": "protocol", "forget": "request"}
 # These name other columns of the frames.
@@ -40,9 +42,11 @@ class Dimension:
     Attributes:
         name: A number's short column name; for other values the same as ``path``.
         path: Its dotted path in an experiment, with a fault's kind for its place.
-        axis: The axis that varies it; the same as ``path`` if that varies nothing else.
+        axis: The axis that varies it; the same as ``path`` if that varies nothing else,
+            and "" if it only follows from other settings.
         title: Its name in figures.
         values: Its value by case name, for the cases that have it.
+        unset: The cases whose protocol has this option, but chooses its value itself.
     """
 
     name: str
@@ -50,6 +54,7 @@ class Dimension:
     axis: str
     title: str
     values: Mapping[str, Any]
+    unset: frozenset[str] = frozenset()
 
     @property
     def is_number(self) -> bool:
@@ -68,12 +73,13 @@ class Dimension:
         return is_part and self.path.endswith(".indices")
 
     def value_in(self, cases: Iterable[str]) -> Any:
-        """Return the value that cases share, the mean of a gap, or else None."""
+        """Return the value that cases share, the mean of one that follows, or None."""
         values = [self.values[case] for case in cases if case in self.values]
         if len(set(values)) == 1:
             return values[0]
-        # Each seed draws its own random graph.
-        return fmean(values) if values and self.name == GAP else None
+        # Each seed draws its own graph and partition.
+        is_drawn = not self.axis and self.is_number
+        return Cell.of(values).mean if values and is_drawn else None
 
 
 def setting_dimensions(cases: Sequence[Case], axes: Sequence[str]) -> list[Dimension]:
@@ -84,7 +90,10 @@ def setting_dimensions(cases: Sequence[Case], axes: Sequence[str]) -> list[Dimen
     *titles, _ = axis_display_names([*fields, _SIZE], ())
     dimensions = []
     for (axis, path, values), name, title in zip(varied, names, titles, strict=True):
-        one = Dimension(name=name, path=path, axis=axis, title=title, values=values)
+        known = {case: value for case, value in values.items() if value is not None}
+        one = Dimension(name=name, path=path, axis=axis, title=title, values=known)
+        if one.is_of_protocol:
+            one = replace(one, unset=frozenset(values.keys() - known))
         if one.is_forget_set:
             one = replace(one, title="forget set")
         dimensions.append(one if one.is_number else replace(one, name=path))
@@ -116,6 +125,36 @@ def network_dimensions(cases: Sequence[Case]) -> list[Dimension]:
     ]
 
 
+def resolved_dimensions(
+    cases: Sequence[Case], axes: Sequence[str], stated: Sequence[Dimension]
+) -> list[Dimension]:
+    """Return the settings of training that no axis states, but that differ.
+
+    The default local steps depend on the rounds and on the data, for example.
+    """
+    found: dict[str, dict[str, Any]] = {}
+    for case in cases:
+        training = entry_at(stored_config(case), "training") or {}
+        for path, value in flatten_settings(training, "training.").items():
+            if value is not None and not path.endswith(".seed"):
+                text = str(value) if isinstance(value, list) else value
+                found.setdefault(path, {})[case.name] = text
+    varied = [field.strip() for axis in axes for field in axis.split(",")]
+    varied += [one.path for one in stated]
+    taken, dimensions = {*_TAKEN, *(one.name for one in stated)}, []
+    for path, values in found.items():
+        is_stated = any(f"{other}.".startswith(f"{path}.") for other in varied)
+        if not is_stated and len(set(values.values())) > 1:
+            word = setting_word(path)
+            name = next(x for x in (word, f"training-{word}", path) if x not in taken)
+            taken.add(name)
+            (title,) = axis_display_names([path], ())
+            dimensions.append(
+                Dimension(name=name, path=path, axis="", title=title, values=values)
+            )
+    return dimensions
+
+
 def _varied_settings(
     cases: Sequence[Case], axis: str, axes: Sequence[str]
 ) -> Iterator[tuple[str, str, dict[str, Any]]]:
@@ -131,19 +170,25 @@ def _varied_settings(
             path == axis or path not in axes
         )
         if is_own and len(set(values.values())) > 1:
-            yield axis, path, {case: x for case, x in values.items() if x is not None}
+            yield (
+                axis,
+                path,
+                {case: x for case, x in values.items() if key in settings[case]},
+            )
 
 
 def _field_by_kind(path: str, values: Mapping[str, Any], cases: Iterable[Case]) -> str:
     """Return a path with the kind of its fault, if that is the same in all cases."""
     if not path.startswith(FAULTS):
         return path
-    configs = (stored_config(case) for case in cases if case.name in values)
+    configs = (
+        stored_config(case) for case in cases if values.get(case.name) is not None
+    )
     fields = {with_fault_kind(path, config) for config in configs} - {path}
     return fields.pop() if len(fields) == 1 else path
 
 
-def _word(path: str) -> str:
+def setting_word(path: str) -> str:
     """Return a setting's own name."""
     field = path.split(",")[0].strip()
     keys = [key for key in field.split(".") if key != "use" and not key.isdecimal()]
@@ -153,7 +198,7 @@ def _word(path: str) -> str:
 
 def _unique_names(fields: Sequence[str], paths: Sequence[str]) -> list[str]:
     """Put the section before an ambiguous name, as in ``training-epsilon``."""
-    words, names = list(map(_word, fields)), []
+    words, names = list(map(setting_word, fields)), []
     for field, word in zip(fields, words, strict=True):
         section = field.partition(".")[0]
         is_ambiguous = word in _TAKEN or words.count(word) > 1

@@ -22,13 +22,7 @@ from dfl_unlearn.evaluation.training_scores import (
     privacy_note,
 )
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED
-from dfl_unlearn.reporting.results.comparison_rows import (
-    COSTS,
-    REFERENCES,
-    Column,
-    Row,
-    cost_scores,
-)
+from dfl_unlearn.reporting.results.comparison_rows import COSTS, REFERENCES, Row
 from dfl_unlearn.reporting.results.influence_notes import (
     mixed_modes_note,
     mode_words,
@@ -183,8 +177,8 @@ def _notes_of_trial(trial: Trial) -> Iterator[Note]:
             yield Note(f"{subject} {note.removesuffix('.')}.", note.kind)
     yield from attempt.remarks
     if attempt.preparation:
-        spent = cost_scores(attempt.preparation).values()
-        gradients, sent, _, seconds = map(Column.format_value, COSTS, spent)
+        spent = attempt.preparation.columns()
+        gradients, sent, _, seconds = (c.format_value(spent[c.metric]) for c in COSTS)
         yield Note(
             f"{method} also needs precomputation, done once before any request and not "
             f"counted in its row: {gradients} gradients, {sent}, {seconds} of "

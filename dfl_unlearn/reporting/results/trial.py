@@ -1,19 +1,50 @@
-"""The record of one result, from which every table, frame and note is made.
+"""The record of results, from which every print, frame, figure and report is made.
 
-``measured_trials`` builds it from outcomes in memory, and ``benchmark_trials`` from a
-sweep's folder. ``merged_trials`` merges records over seeds, and ``table_notes`` selects
-their notes.
+The record is a sequence of trials, each with its values. ``measured_trials`` builds it
+from outcomes in memory, and ``benchmark_trials`` from a sweep's folder. Only
+``merged_trials`` merges trials into rows, and all outputs arrange those rows.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn._core.roster import Peer, as_key
+from dfl_unlearn.evaluation.tables.before_after_summary import is_lone_attack
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 
 Worlds = Mapping[str, Mapping[str, float]]
 """World -> metric -> the network's value."""
+
+
+class Measurement(NamedTuple):
+    """What is known of one metric of one model, besides the network's value.
+
+    Attributes:
+        set: The data that it is measured on, or "".
+        unit: The unit of its values.
+        mode: The mode of a metric of influence, or "".
+        positions: Those of the K peers that have a value.
+        names: Their names; "" if they have none.
+        values: Their values, shape ``(K,)``.
+    """
+
+    set: str
+    unit: str
+    mode: str
+    positions: Sequence[int]
+    names: Sequence[str]
+    values: NDArray[np.float64]
+
+    def peer(self, place: int) -> Peer:
+        """Return the name of the peer at a place of ``values``, or its number."""
+        return as_key(self.names[place] or str(self.positions[place]))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +58,9 @@ class Trial:
         kind: The request's kind, as an experiment names it.
         attempt: Its certificate and costs; None if there is a ``reason``, or no
             request.
-        scores: Its metrics.
+        scores: Its metrics, without those that are withheld.
+        measurements: By world and metric, the peers' values; also of withheld ones.
+        facts: The size of the forget set and the degree of the requester, if known.
         notes: What its metrics show about the protocol.
         setting_notes: What holds for all protocols of its run and request.
         reason: Why there is no result, or "".
@@ -43,6 +76,10 @@ class Trial:
     kind: str = ""
     attempt: Attempt | None = None
     scores: Worlds = field(default_factory=dict)
+    measurements: Mapping[tuple[str, str], Measurement] = field(
+        default_factory=dict, compare=False, repr=False
+    )
+    facts: Mapping[str, float] = field(default_factory=dict)
     notes: tuple[Note, ...] = ()
     setting_notes: tuple[Note, ...] = ()
     reason: str = ""
@@ -59,7 +96,32 @@ class Trial:
     @property
     def is_training(self) -> bool:
         """Whether it holds the scores of a run without a request."""
-        return self.attempt is None and bool(self.scores)
+        return self.has_result and self.attempt is None and not self.request_id
+
+    @property
+    def has_result(self) -> bool:
+        """Whether it was neither refused, nor failed, nor is still to be run."""
+        return self.attempt is not None or bool(self.scores)
+
+    @property
+    def lone_attacks(self) -> set[str]:
+        """The attacks in ``scores`` with a value, but none for the retrained model."""
+        retrained = self.scores.get("reference", {})
+        return {
+            metric
+            for own in self.scores.values()
+            for metric, value in own.items()
+            if is_lone_attack(metric, retrained.get(metric)) and not math.isnan(value)
+        }
+
+    def withholding(self, named: Collection[str]) -> Self:
+        """Return the trial without its ``lone_attacks``, except the ``named`` ones."""
+        withheld = self.lone_attacks.difference(named)
+        scores = {
+            world: {metric: x for metric, x in own.items() if metric not in withheld}
+            for world, own in self.scores.items()
+        }
+        return replace(self, scores=scores)
 
     @property
     def judged_attempt(self) -> Attempt | None:

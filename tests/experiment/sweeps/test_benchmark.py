@@ -151,11 +151,9 @@ def test_the_table_has_the_mean_and_deviation_of_separate_comparisons(example):
         for seed in (0, 1)
     ]
     table = by_method(result).query("topology != 'ring'")
-    names = {"cost-gradient-evaluations": "gradients", "cost-payload-bytes": "bytes"}
-    names["cost-simulated-seconds"] = "simulated-seconds"
     for column in (c.metric for c in result.columns if c.unit != "rounds"):
         for method in ("before", "fine-tune", "retrain"):
-            values = [frame.loc[method, names.get(column, column)] for frame in frames]
+            values = [frame.loc[method, column] for frame in frames]
             found = table.loc[method, [column, f"{column}-std"]].to_numpy(float)
             np.testing.assert_allclose(
                 found, [np.mean(values), np.std(values, ddof=1)], atol=1e-12

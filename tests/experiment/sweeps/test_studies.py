@@ -4,6 +4,7 @@ import itertools
 import json
 import shutil
 import zlib
+from dataclasses import replace
 
 import networkx as nx
 import pytest
@@ -169,7 +170,7 @@ def test_a_study_of_training_has_its_scores_costs_and_epsilon(as_object, tmp_pat
     result = benchmark("ring", data if as_object else named, peers=5, config=configs)
     frame = result.to_frame()
     for row, config in zip(frame.to_dict("records"), configs, strict=True):
-        run = dfl.simulate("ring", loaded, "logistic", config)
+        run = dfl.simulate("ring", loaded, "logistic", replace(config, seed=0))
         assert row["test-accuracy"] == pytest.approx(run.history.accuracy[-1].mean())
         assert row["cost-payload-bytes"] == run.traffic().bytes[-1]
         assert row[TIME] == run.history.simulated_seconds[-1]

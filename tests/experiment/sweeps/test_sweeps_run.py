@@ -88,6 +88,7 @@ def test_every_case_is_a_run_folder_that_ends_with_case_json(clean):
             "start",
             "seconds",
             "refused",
+            "requests",
         }
         assert told["digest"] == load_run(case.folder).digest
         assert told["refused"] == []

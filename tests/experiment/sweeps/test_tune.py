@@ -322,10 +322,10 @@ def test_a_guarantee_says_that_its_settings_were_tuned(name, tmp_path):
     plain = unlearners.build(name)
     assert unlearn(run, CLASS, plain).certificate.status in ("exact", "certified")
     elsewhere = with_tuning(plain, replace(RECORD, data=("mnist",)))
-    assert "other data (mnist)" in str(unlearn(run, CLASS, elsewhere).certificate)
+    assert "other data (mnist)" in unlearn(run, CLASS, elsewhere).certificate.to_text()
     outcome = unlearn(run, CLASS, with_tuning(plain, RECORD), folder=run.folder)
     assert outcome.certificate.status == "certified_conditional"
-    assert "data that include the forget set (digits)" in str(outcome.certificate)
+    assert "data that include the forget set (digits)" in outcome.certificate.to_text()
     (stored,) = load_outcomes(load_run(run.folder))
     assert tuning_of(stored.protocol) == RECORD
     commit_outcome(outcome)

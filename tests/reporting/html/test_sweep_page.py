@@ -474,11 +474,11 @@ def test_a_point_of_joined_sweeps_keeps_its_claims_and_seeds(tmp_path):
     newton = [line for line in sweep.utility if line.group[1] == "newton-fisher"]
     assert len(newton) == 6
     assert {line.group[0][0] for line in newton} == {"first + more"}
-    assert {sweep.claim(line.group).status for line in newton} == {"certified"}
+    assert {line.claim.status for line in newton} == {"certified"}
     assert {line.after.count for line in newton} == {4}
     walk = [line for line in sweep.utility if line.group[1] == "rr-du"]
-    assert {sweep.claim(line.group).status for line in walk} == {"heuristic"}
-    assert {sweep.claim(line.group).epsilon for line in walk} == {None}
+    assert {line.claim.status for line in walk} == {"heuristic"}
+    assert {line.claim.epsilon for line in walk} == {None}
 
 
 def test_a_page_of_joined_sweeps_says_which_lies_where(tmp_path):

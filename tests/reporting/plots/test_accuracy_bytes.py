@@ -24,7 +24,9 @@ def test_every_run_is_a_named_line_over_its_own_bytes():
     assert lines[0].get_xdata()[-1] == 8 * 16 * (HEADER_BYTES + 80)
     frame = plot({"few": signs}, "accuracy-bytes").frame()
     assert list(frame["series"]) == ["few"] * 2
-    assert list(frame["bytes"]) == [t * 16 * (HEADER_BYTES + 2 + 8) for t in (4, 8)]
+    assert list(frame["cost-payload-bytes"]) == [
+        t * 16 * (HEADER_BYTES + 2 + 8) for t in (4, 8)
+    ]
     assert list(frame["mean"]) == list(signs.history.accuracy.mean(axis=1))
 
 

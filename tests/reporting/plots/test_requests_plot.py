@@ -44,7 +44,7 @@ def test_each_request_has_its_round_score_cost_and_epsilon(mixed):
     one_round, sent = run.traffic().bytes[0], 0
     for k, (outcome, row) in enumerate(zip(outcomes, rows.itertuples(), strict=True)):
         sent += outcome.cost.payload_bytes
-        assert row.bytes == sent + (6 + 2 * k) * one_round
+        assert rows["cost-payload-bytes"].iloc[k] == sent + (6 + 2 * k) * one_round
         score = dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
         assert row.mean == pytest.approx(score)
 
@@ -108,7 +108,7 @@ def test_accuracy_against_bytes_ends_after_the_last_request(mixed):
     run = outcome.as_run()
     last = dfl.plot(run, "accuracy-bytes").frame().iloc[-1]
     score = dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
-    assert (last["bytes"], last["mean"]) == (
+    assert (last["cost-payload-bytes"], last["mean"]) == (
         run.traffic().bytes[-1],
         pytest.approx(score),
     )

@@ -156,9 +156,9 @@ def test_heat_refuses_to_average_over_another_axis(tmp_path):
         tmp_path / "made", axes, lambda p, s: [row("test-accuracy", 0.1 * p["a.z"])]
     )
     view = SweepView.open(root)
-    with pytest.raises(InvalidArgumentError, match=r"differ in a\.z; fix them with"):
+    with pytest.raises(InvalidArgumentError, match=r"differ in z; fix them with"):
         drawn(heat, view, "test-accuracy", ("a.x", "a.y"))
-    figure = drawn(heat, view, "test-accuracy", ("a.x", "a.y"), where={"a.z": 2})
+    figure = drawn(heat, view, "test-accuracy", ("a.x", "a.y"), where={"z": 2})
     np.testing.assert_allclose(figure.axes[0].get_images()[0].get_array(), 0.2)
 
 
@@ -210,6 +210,7 @@ def test_what_the_data_can_feed_is_saved(privacy, networks, tmp_path):
     ]
     names = {p.stem for p in save_sweep_figures(networks, tmp_path / "n")}
     assert names == {
+        "comparison",
         "front-against-gap",
         "test-accuracy-by-topology-use",
         "test-accuracy-by-topology-n",
@@ -226,7 +227,7 @@ def test_equal_sweeps_give_equal_bytes(privacy, format):
 
 
 def test_wrong_names_say_what_there_is(privacy, tmp_path):
-    with pytest.raises(InvalidArgumentError, match=f"one of {EPSILON}, got 'n'"):
+    with pytest.raises(InvalidArgumentError, match="one of protocol-epsilon, got 'n'"):
         drawn(axis_lines, privacy, "test-accuracy", "n")
     with pytest.raises(MissingInputError, match="lira: must be measured"):
         drawn(axis_lines, privacy, "lira", EPSILON)

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.reporting.results.comparison_rows import Row, text_table
-from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
+from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR
 
 
 def table_of(metric, runs):
-    cells = aggregate_seeds((metric, values) for values in runs.values())
+    cells = [Cell.of(values, metric) for values in runs.values()]
     rows = [
         Row(method=name, world="after", cells={metric: cell}, runs=cell.total)
         for name, cell in zip(runs, cells, strict=True)
@@ -58,3 +58,17 @@ def test_every_format_marks_the_ties_and_says_how():
     ):
         assert [x for x in (11, 12, 81) if f"{mark}{x}.0" in text] == [11, 12]
         assert "one point" in text
+
+
+def test_a_mark_says_why_a_better_row_has_none():
+    runs = {
+        "retrain": [0.9, 0.9],
+        "a": [0.8, 0.8],
+        "b": [0.7, 0.7],
+        "c": [0.95, np.nan],
+    }
+    caption = " ".join(table_of("test-accuracy", runs).to_text().split())
+    assert "not competing: retrain." in caption
+    assert "lacking a run: c." in caption
+    runs |= {"retrain": [0.8, 0.8], "c": [0.6, np.nan]}
+    assert not table_of("test-accuracy", runs).why_marked

@@ -76,7 +76,7 @@ def test_a_chosen_request_is_conditional_with_the_fixed_reason(plain, protocol):
         "request may depend on released models: the guarantee covers requests fixed in "
         "advance only"
     )
-    assert "adaptive requests: requests chosen" in str(outcome.certificate)
+    assert "adaptive requests: requests chosen" in outcome.certificate.to_text()
     assert outcome.certificate.epsilon == fixed.certificate.epsilon
     assert {e.status for e in outcome.ledger.entries} == {"certified_conditional"}
 
@@ -108,7 +108,7 @@ def test_private_training_lifts_the_claim_and_prints_the_total(private):
     spent = outcome.ledger.epsilon("peer:1", "public", 1e-5, request="r0")
     assert spent == pytest.approx(1.0)
     assert "private for each sample: account *" in certificate.exposure[0]
-    covers = str(certificate).split("does not cover:")[1]
+    covers = certificate.to_text().split("does not cover:")[1]
     assert "adaptive requests" not in covers
     owned = [e for e in outcome.ledger.entries if e.owner == "peer:1"]
     assert {e.status for e in owned} == {"certified"}

@@ -173,7 +173,7 @@ def test_releases_that_rows_were_still_in_are_counted_as_such():
     then = unlearn(tried.as_run(), ask(0, 1, "b"), NEAR_THE_CAP)
     rows = {r.request: r for r in then.ledger.table(observer="public")}
     assert {name: row.exposed for name, row in rows.items()} == {"a": 0, "b": 1}
-    assert "1 earlier noised release, for request a" in str(then.certificate)
+    assert "1 earlier noised release, for request a" in then.certificate.to_text()
     # Two trials on one run, put together: each has the other's rows in it.
     both = tried.ledger.merge(other.ledger)
     rows = both.table(observer="public")

@@ -229,7 +229,7 @@ def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(exact_run, protoco
     grid = by_name(certificate)["grid of the release"]
     assert grid.value == mechanism.grid
     assert f"2**{round(math.log2(mechanism.grid))}; " in grid.note
-    assert "cannot be reproduced" in str(certificate)
+    assert "cannot be reproduced" in certificate.to_text()
 
 
 def test_rounding_leaves_models_as_near_to_their_target_as_charged(

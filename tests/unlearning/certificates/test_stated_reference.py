@@ -220,4 +220,4 @@ def test_a_partition_by_labels_is_stated_and_does_not_lower_the_status():
     run = simulate("ring", data, "logistic", SimulationConfig.plain(rounds=1))
     certificate = unlearn(run, ForgetRequest.samples(0, [0]), "retrain").certificate
     assert certificate.status == "exact"
-    assert "the peers' training sets as they were partitioned" in str(certificate)
+    assert "the peers' training sets as they were partitioned" in certificate.to_text()

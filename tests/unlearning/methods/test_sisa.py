@@ -171,7 +171,7 @@ def test_a_budget_leaves_stages_for_later(run, steps):
 def test_the_certificate_says_what_it_is_about(run):
     certificate = act(TWO_BY_THREE, samples(run)).certificate
     assert certificate.covers != ("all",)
-    assert "ensemble" in str(certificate)
+    assert "ensemble" in certificate.to_text()
 
 
 def test_the_ensemble_is_carried_over_where_nothing_is_forgotten(run):

@@ -77,7 +77,7 @@ def test_the_certificate_stands_on_the_known_descent(trained, rounds, true, boun
     assert distance <= measured(outcome, "distance to the exact fixed point") <= bound
     told = f"descent to delete bounds the distance by {bound:.6g}"
     assert told in str(outcome.evidence)
-    assert "descent to delete bounds" not in str(outcome.certificate)
+    assert "descent to delete bounds" not in outcome.certificate.to_text()
 
 
 def test_the_noise_follows_the_cap_and_is_one_release_of_the_whole_stack(logistic):
@@ -98,7 +98,7 @@ def test_the_noise_follows_the_cap_and_is_one_release_of_the_whole_stack(logisti
     (entry,) = outcome.ledger.entries
     assert (entry.state, entry.owner, entry.scope) == ("committed", "peer:1", "joint")
     assert entry.mechanism.sensitivity == certificate.sensitivity
-    assert "not noised: scope joint covers only the final" in str(certificate)
+    assert "not noised: scope joint covers only the final" in certificate.to_text()
     assert certificate.group_size is None
     disclosed = unlearn(logistic, SAMPLES, replace(protocol, disclose_m=True))
     assert disclosed.certificate.group_size == 2
@@ -207,7 +207,9 @@ def test_each_request_pays_for_its_own_release(logistic):
     for request in ("r0", "r1"):
         spent = second.ledger.epsilon("peer:1", "public", 1e-5, request=request)
         assert spent == pytest.approx(1.0)
-    assert "for request r0: computed from data that still" in str(second.certificate)
+    assert (
+        "for request r0: computed from data that still" in second.certificate.to_text()
+    )
     adaptive = replace(SAMPLES, adaptive=True)
     certificate = unlearn(logistic, adaptive, protocol).certificate
     assert certificate.status == "certified_conditional"

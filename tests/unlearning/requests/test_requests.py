@@ -244,6 +244,6 @@ def test_a_delta_as_large_as_one_row_is_warned_of_beside_it(run):
 def test_a_large_epsilon_is_called_weak(run):
     outcome = unlearn(run, THREE[0], NewtonFisher(epsilon=11.0))
     assert "weak: ε > 10" in outcome.certificate.notes
-    assert "weak: ε > 10" in str(outcome.certificate)
+    assert "weak: ε > 10" in outcome.certificate.to_text()
     ten = unlearn(run, THREE[0], NewtonFisher(epsilon=10.0))
     assert not any("weak" in note for note in ten.certificate.notes)

@@ -382,7 +382,7 @@ def test_a_peer_that_left_takes_no_part_in_the_target():
         outcome
     )
     assert float((released - target).norm()) < 1e-6
-    assert "5 of 6" in str(outcome.certificate)
+    assert "5 of 6" in outcome.certificate.to_text()
 
 
 def test_what_a_peer_left_with_is_told_and_remembered():
@@ -416,7 +416,9 @@ def test_an_outcome_that_waits_for_a_peer_is_no_run():
     run = ring(6, plan_of((t, 2, "down"), patience=20))
     outcome = unlearn(run, asked(), NewtonFisher())
     assert outcome.pending == (2,)
-    assert str(outcome.certificate).startswith("PENDING — incomplete: peer 2 still")
+    assert outcome.certificate.to_text().startswith(
+        "PENDING — incomplete: peer 2 still"
+    )
     with pytest.raises(RefusedError, match="2 still pending on request r0"):
         outcome.as_run()
 

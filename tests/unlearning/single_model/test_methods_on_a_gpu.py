@@ -78,7 +78,8 @@ def test_a_method_follows_the_device_of_the_run(monkeypatch, run, name):
     assert gpu.places == {KIND}
     torch.testing.assert_close(found.params, expected.params)
     torch.testing.assert_close(dict(found.personal), dict(expected.personal))
-    assert str(found.certificate) == str(expected.certificate)
+    texts = [x.certificate and x.certificate.to_text() for x in (found, expected)]
+    assert texts[0] == texts[1]
 
 
 @pytest.mark.parametrize("moved", ["params", "module"])

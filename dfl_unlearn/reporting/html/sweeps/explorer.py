@@ -144,7 +144,7 @@ def _explorer_data(
                 for world, value in line.worlds.items()
             ]
     protocols = list(dict.fromkeys(group[1] for group in groups))
-    claims = [sweep.claim(group) for group in groups]
+    claims = [sweep.claims[group] for group in groups]
     return {
         "axes": list(sweep.axis_names),
         "metrics": [

@@ -35,6 +35,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     axis_or_dimension,
+    short_names,
     with_full_names,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -161,9 +162,10 @@ def _full_names(view: SweepView, axes: Sequence[str], count: int) -> list[str]:
         raise InvalidArgumentError(
             f"axes: must be {count} of the sweep's axes, got "
             f"{validate.safe_repr(axes)}; it varies "
-            f"{', '.join(_varying_axes(view)) or 'nothing'}"
+            f"{short_names(view, _varying_axes(view)) or 'nothing'}"
         )
-    return [axis_or_dimension(view, axis) for axis in axes]
+    protocols = next(filter(chooses_protocol, view.axes), "protocol")
+    return [protocols if x == "protocol" else axis_or_dimension(view, x) for x in axes]
 
 
 def _varying_axes(view: SweepView) -> list[str]:

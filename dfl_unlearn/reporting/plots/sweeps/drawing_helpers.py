@@ -17,7 +17,6 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_ax
 from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS, AxisScale
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.influence_notes import short_mode_words
-from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 
 COUNT_FORMATS = {
     "bytes": format_bytes,
@@ -48,7 +47,7 @@ def format_value_axis(axes: Axes, metric: str, unit: str, mode: str = "") -> Non
 
 def tick_labels(scale: AxisScale) -> list[str]:
     """Return the values of an axis as text."""
-    if scale.axis == GAP:
+    if not scale.is_stated and scale.kind != "names":
         return [f"{value:.3g}" for value in scale.values]
     return [axis_value_text(value) or "-" for value in scale.values]
 
@@ -60,7 +59,7 @@ def set_up_horizontal_axis(axes: Axes, scale: AxisScale, width: float) -> float:
     if scale.kind == "names":
         axes.set_xlim(-0.5, len(places) - 0.5)
         return label_categories(axes, scale, width)
-    if scale.axis == GAP:  # its values are not round
+    if not scale.is_stated:
         if suits_log_axis(places):
             log_axis(axes, "x", "{:g}".format)
         return 0.0

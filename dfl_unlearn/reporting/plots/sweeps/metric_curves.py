@@ -7,7 +7,6 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import COLUMN, INFLUENCE, INK, TWO_COLUMNS
@@ -39,6 +38,10 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, SweepLines
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    overlay_column,
+    short_names,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     HeatGrids,
     heat_map_grids_by_protocol,
@@ -46,10 +49,9 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     overlay_along,
     protocol_curves_along_axis,
     shown_lines,
-    varied_with_gap,
+    varied_along_lines,
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
-from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
@@ -77,14 +79,14 @@ def axis_lines(
             six values, or ``bands`` are asked for along names.
         MissingInputError: If it has no value of the metric.
     """
-    sweep = SweepLines(view, where)
+    sweep = SweepLines(view, where, [axis, overlay_column(view, overlay)])
     if overlay is not None:
         overlay = overlay_along(sweep, overlay, axis)
     scale, layers = protocol_curves_along_axis(sweep, metric, axis, overlay)
     grid = draw_curve_panels(figure, sweep, layers, scale, overlay=overlay, bands=bands)
     _add_caption(figure, grid, sweep, metric, [axis])
-    if axis == GAP:
-        add_caption(figure, varied_with_gap(sweep, layers))
+    if not scale.is_stated:
+        add_caption(figure, varied_along_lines(sweep, layers))
     if scale.is_epsilon:
         curves = (c.lines for layer in layers for c in layer.curves if c.x)
         add_caption(figure, *flat_line_notes(curves))
@@ -136,10 +138,10 @@ def heat(
     across, up = axes
     if across == up:
         raise InvalidArgumentError(
-            f"axes: must be two different axes, got {validate.safe_repr(across)} "
+            f"axes: must be two different axes, got {short_names(view, [across])!r} "
             "twice; use the plot 'lines' for one axis"
         )
-    sweep = SweepLines(view, where)
+    sweep = SweepLines(view, where, axes)
     shown = heat_map_grids_by_protocol(sweep, metric, axes)
     _, lines = shown_lines(sweep, metric, axes)
     mode = joined_modes(line.influence_mode for line in lines)

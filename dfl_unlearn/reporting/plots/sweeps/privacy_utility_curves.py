@@ -9,7 +9,10 @@ from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
 from dfl_unlearn.reporting.results.figure_data.epsilon_settings import overlay_setting
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import sweep_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
+    overlay_column,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     MOST_PANELS,
     epsilon_scale,
@@ -43,7 +46,7 @@ def privacy_utility(
         InvalidArgumentError: If ``overlay`` is no axis, or has more than six values.
         MissingInputError: If no setting of the sweep has two values of epsilon.
     """
-    sweep = SweepLines(view, where)
+    sweep = SweepLines(view, where, [overlay_column(view, overlay)])
     overlay = None if overlay is None else overlay_setting(sweep, overlay)
     measured = utility_vs_epsilon_panels(sweep, overlay)
     if not measured:

@@ -25,13 +25,17 @@ _MOST_OVERLAID_CURVES = 6
 
 @dataclass(frozen=True)
 class AxisScale:
-    """An axis's ordered values, their spacing, and its names in figures and frames."""
+    """An axis's ordered values, their spacing, and its names in figures and frames.
+
+    Unless it ``is_stated`` by the user, its values are not round.
+    """
 
     values: tuple[Any, ...]
     kind: Literal["log", "linear", "names"]
     name: str = ""
     axis: str = ""
     is_epsilon: bool = False
+    is_stated: bool = True
 
     def coordinate_of(self, value: Any) -> float:
         """Return the coordinate of a value."""

@@ -15,7 +15,10 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import axis_or_dimension
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    axis_or_dimension,
+    short_names,
+)
 
 _NOISE = (".noise_multiplier", ".noise_std")
 
@@ -59,10 +62,12 @@ class EpsilonSettings:
 
 def overlay_setting(sweep: SweepLines, name: str) -> str:
     """Return the axis or dimension that a user names for an overlay along epsilon."""
-    validate.of_type(str, why="e.g. 'topology'", overlay=name)
     overlay = axis_or_dimension(sweep.view, name)
     lines = [sweep.expanded(x) for x in sweep.utility if x.claim.plottable_epsilon]
     along = _named_for_epsilon(sweep, lines)
+    is_noise = _path(sweep, overlay).endswith(_NOISE)
+    if is_noise and lines and _choosing_epsilon(sweep, lines, overlay):
+        return overlay  # another setting, such as the rounds, then changes epsilon
     known = [one for one in _single_settings(sweep) if one not in along]
     parts = _parts_of(sweep, overlay)
     if overlay not in along and {*parts} & {*along}:  # such as whole trainings
@@ -73,7 +78,7 @@ def overlay_setting(sweep: SweepLines, name: str) -> str:
         return overlay
     raise InvalidArgumentError(
         f"overlay: must name an axis besides epsilon, got {validate.safe_repr(name)}; "
-        f"this sweep has {', '.join(known) or 'none'}"
+        f"this sweep has {short_names(sweep.view, known) or 'none'}"
     )
 
 
@@ -124,7 +129,7 @@ def _choosing_epsilon(
 ) -> list[str]:
     """Return the settings that state epsilon, or else the first one that changes it."""
     protocol = lines[0].group[1]
-    stating = _named_for_epsilon(sweep, lines)
+    stating = [name for name in _named_for_epsilon(sweep, lines) if name != overlay]
     if own := [name for name in stating if not _is_of_others(sweep, name, protocol)]:
         return own
     overlaid = _parts_of(sweep, overlay) if overlay else []

@@ -30,7 +30,11 @@ class RequestCurves:
                 place += 1
             sent = moment.bytes if moment.is_complete else math.nan
             front = {"series": self.spent.name, "round": moment.round}
-            yield front | {"mean": moment.score, "bytes": sent} | spent[place]
+            yield (
+                front
+                | {"mean": moment.score, "cost-payload-bytes": sent}
+                | spent[place]
+            )
 
 
 def request_curves(runs: Mapping[str, TrainedRun]) -> tuple[RequestCurves, ...]:

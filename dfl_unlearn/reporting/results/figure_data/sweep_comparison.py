@@ -31,7 +31,7 @@ def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
         for row in block.rows
         if row.world == "after"
     ]
-    kept, blocks = iter(matching(settings, where)), []
+    kept, blocks = iter(matching(table.view, settings, where)), []
     for block in table.blocks:
         rows = tuple(row for row in block.rows if row.world != "after" or next(kept))
         if any(row.world == "after" for row in rows):

@@ -1,7 +1,7 @@
 """A sweep's summary for figures: one line per point, protocol, request and metric.
 
-The numbers come from ``SweepView.summary``. A line holds a metric's values for the
-original, unlearned and retrained model, and one guarantee merged over the seeds.
+The numbers are those of ``SweepView.point_results``. A line holds a metric's values
+for the original, unlearned and retrained model, and one guarantee for all seeds.
 """
 
 import math
@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.grouping import grouped
@@ -20,11 +19,12 @@ from dfl_unlearn.accounting.guarantee_statement import (
     VACUOUS_ABOVE,
     GuaranteeStatement,
 )
+from dfl_unlearn.evaluation.metrics import info_of
+from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
-from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING, VACUOUS_TRAINING
+from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, cost_scores
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
@@ -39,15 +39,11 @@ from dfl_unlearn.reporting.results.influence_notes import (
     mixed_modes_note,
     no_arrival_note,
 )
-from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
-from dfl_unlearn.reporting.results.study_names import StudyNames
+from dfl_unlearn.reporting.results.point_results import PointResult
+from dfl_unlearn.reporting.results.row_frames import rows_to_frame
+from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
-from dfl_unlearn.reporting.results.sweep_view import (
-    Attempt,
-    Case,
-    SweepView,
-    attempts_by_point,
-)
+from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.cost import TIME
 
@@ -65,7 +61,6 @@ Place = tuple[Any, ...]
 """A point of the sweep: one string or number per displayed axis."""
 Group = tuple[Place, str, str]
 """Point, protocol, request."""
-_METRIC = itemgetter("metric", "set", "unit")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,11 +84,10 @@ class SeedStatistics:
     peer_worst: float | None = None
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> "SeedStatistics":
-        """Return the statistics of one finite value per seed."""
-        (cell,) = aggregate_seeds([("", values)])
+    def of(cls, cell: Cell) -> "SeedStatistics":
+        """Return the statistics of a cell."""
         spread = _finite_or_none(cell.std)
-        return cls(mean=cell.mean, spread=spread, count=cell.total, asked=cell.total)
+        return cls(mean=cell.mean, spread=spread, count=cell.count, asked=cell.total)
 
     @classmethod
     def from_summary(cls, row: Mapping[Any, Any]) -> "SeedStatistics":
@@ -198,10 +192,15 @@ class SweepCurve:
 
 @dataclass(frozen=True, eq=False)
 class SweepLines:
-    """A sweep's summary, organized for figures and the HTML report."""
+    """A sweep's summary, organized for figures and the HTML report.
+
+    ``columns`` are what a figure draws along or overlays. Any column of the sweep's
+    frame among them becomes one of the ``dimensions``.
+    """
 
     view: SweepView
     where: Where = None
+    columns: Sequence[str | None] = ()
 
     @cached_property
     def axes(self) -> tuple[str, ...]:
@@ -212,20 +211,18 @@ class SweepLines:
     @cached_property
     def axis_names(self) -> tuple[str, ...]:
         """Display names of the axes."""
-        return tuple(self._names.titles.get(axis, axis) for axis in self.axes)
-
-    @cached_property
-    def _names(self) -> StudyNames:
-        return StudyNames(self.view)
+        return tuple(self.view.names.titles.get(axis, axis) for axis in self.axes)
 
     @cached_property
     def _texts(self) -> dict[str, Mapping[Any, str]]:
-        return {axis: self._names.in_figures(axis) for axis in self.view.axes}
+        return {axis: self.view.names.in_figures(axis) for axis in self.view.axes}
 
     @cached_property
     def _given_methods(self) -> dict[Place, dict[str, str]]:
         places = self.points_by_case
-        return {places[c.name]: self._names.given_methods(c) for c in self.view.cases}
+        return {
+            places[c.name]: self.view.names.given_methods(c) for c in self.view.cases
+        }
 
     @cached_property
     def setting_axes(self) -> tuple[int, ...]:
@@ -259,11 +256,50 @@ class SweepLines:
     @cached_property
     def dimensions(self) -> Mapping[str, Dimension]:
         """The dimensions that are no axis by themselves, by name."""
-        return {d.name: d for d in self.view.dimensions if d.path not in self.axes}
+        known = {d.name: d for d in self.view.dimensions if d.path not in self.axes}
+        return known | {
+            name: Dimension(
+                name=name, path=name, axis="", title=name.replace("-", " "), values={}
+            )
+            for name in self._further_columns
+        }
+
+    @cached_property
+    def _further_columns(self) -> list[str]:
+        known = {*self.axes, "request", *(d.name for d in self.view.dimensions)}
+        return [
+            name
+            for name in self.columns
+            if name is not None and name not in known and name in self.frame_columns
+        ]
+
+    @cached_property
+    def results(self) -> Mapping[Group, PointResult]:
+        """The result of each point, protocol and request."""
+        firsts = ((result.trials[0], result) for result in self.view.point_results)
+        places = self.points_by_case
+        return {(places[t.case.name], t.label, t.request_id): x for t, x in firsts}
+
+    @cached_property
+    def frame_columns(self) -> Mapping[str, Mapping[Group, Any]]:
+        """The columns of a study's frame, with each group's value after the request."""
+        rows = [result.rows["after"] for result in self.results.values()]
+        metrics = list(dict.fromkeys(metric for row in rows for metric in row.cells))
+        frame = rows_to_frame(rows, metrics, pooled=True)
+        frame["name"] = [row.name for row in rows]
+        firsts = (result.trials[0] for result in self.results.values())
+        frame["setting"] = [self.view.names.title(t.case, t.request) for t in firsts]
+        return {
+            str(name): dict(zip(self.results, column.tolist(), strict=True))
+            for name, column in frame.items()
+        }
 
     def expanded(self, line: SummaryLine) -> SummaryLine:
         """Return a line whose ``setting`` also has the dimensions, "" where absent."""
         more = self._dimension_values[line.group[0]]
+        for name in self._further_columns:
+            value = _builtin_axis_value(self.frame_columns[name][line.group])
+            more = more | {name: "" if value == math.inf else value}
         return replace(line, setting={**line.setting, **more})
 
     @cached_property
@@ -271,8 +307,9 @@ class SweepLines:
         cases = grouped((place, case) for case, place in self.points_by_case.items())
         return {
             place: {
-                name: _builtin_axis_value(self._names.value_in(dimension, own))
+                name: _builtin_axis_value(self.view.names.value_in(dimension, own))
                 for name, dimension in self.dimensions.items()
+                if name not in self._further_columns
             }
             for place, own in cases.items()
         }
@@ -313,18 +350,28 @@ class SweepLines:
             else line.setting
             for line in lines
         ]
-        kept = matching(settings, where)
+        kept = matching(self.view, settings, where)
         return tuple(compress(self._all_lines, kept))
 
-    def recorded_costs(self, metric: str) -> list[SummaryLine]:
-        """Return the lines of a cost that every attempt records, also unasked."""
+    def lines_of_column(self, name: str) -> list[SummaryLine]:
+        """Return lines for a numeric column of the frame that is no measured metric."""
+        by_case = next((d.values for d in self.view.dimensions if d.name == name), {})
+        unit = info_of(registry.get(name)).unit if name in registry else ""
         lines = []
         for group, line in {line.group: line for line in self.lines}.items():
-            costs = filter(None, (a.cost for a in self.attempts.get(group, ())))
-            values = (cost_scores(cost).get(metric, math.nan) for cost in costs)
-            if known := list(filter(math.isfinite, values)):
-                blank = replace(line, metric=metric, set="", note="", influence_mode="")
-                unit, after = COLUMNS[metric].unit, SeedStatistics.of(known)
+            result = self.results[group]
+            row = result.rows["after"]
+            cell = row.cells.get(name) or row.facts.get(name)
+            if cell is None:
+                values = [self.frame_columns.get(name, {}).get(group)]
+                if by_case:
+                    values = [by_case.get(trial.case.name) for trial in result.trials]
+                cell = Cell.of([x for x in values if type(x) in (int, float)])
+                if not by_case:  # the value already stands for all runs
+                    cell = replace(cell, count=row.runs, total=row.runs)
+            if math.isfinite(cell.mean):
+                blank = replace(line, metric=name, set="", note="", influence_mode="")
+                after = SeedStatistics.of(cell)
                 lines.append(replace(blank, unit=unit, worlds={"after": after}))
         return lines
 
@@ -372,10 +419,11 @@ class SweepLines:
 
     @cached_property
     def _all_lines(self) -> tuple[SummaryLine, ...]:
-        frame = self.view.summary()
-        rows = zip(self._points_of_rows(frame), frame.to_dict("records"), strict=True)
-        by_line = grouped(((_group(at, row), _METRIC(row)), row) for at, row in rows)
-        return tuple(self._line(group, own) for (group, _), own in by_line.items())
+        return tuple(
+            self._line(group, own)
+            for group, result in self.results.items()
+            for own in grouped((line["metric"], line) for line in result.lines).values()
+        )
 
     def _line(self, group: Group, rows: Sequence[Mapping[Any, Any]]) -> SummaryLine:
         """Merge the summary's rows of one metric, one for each world."""
@@ -389,14 +437,14 @@ class SweepLines:
         return SummaryLine(
             group=group,
             setting=fixed | dict(zip(self.axes, place, strict=True)),
-            claim=self.claim(group),
+            claim=self.claims[group],
             metric=last["metric"],
             set=last["set"],
             unit=last["unit"],
             worlds=worlds,
             note=next((row["note"] for row in reversed(rows) if row["note"]), ""),
             name=self._given_methods[place].get(protocol, protocol),
-            influence_mode=last.get(INFLUENCE_MODE, ""),
+            influence_mode=last[INFLUENCE_MODE],
         )
 
     def lines_for_metric(self, metric: str) -> tuple[SummaryLine, ...]:
@@ -413,30 +461,24 @@ class SweepLines:
     @cached_property
     def attempts(self) -> Mapping[Group, list[Attempt]]:
         """The attempts of all seeds, for each point, protocol and request."""
-        return attempts_by_point(self.view, self.points_by_case)
+        return {group: x.rows["after"].attempts for group, x in self.results.items()}
 
     @cached_property
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
-        groups = self.attempts
-        claims = {group: CombinedGuarantee.of(own) for group, own in groups.items()}
-        targets = {group: own[0].training_epsilon for group, own in groups.items()}
+        claims = {group: x.rows["after"].combined for group, x in self.results.items()}
+        targets = {
+            k: own[0].training_epsilon for k, own in self.attempts.items() if own
+        }
+        for group, claim in claims.items():
+            if claim.training_epsilon is not None:
+                spent = _finite_or_none(claim.training_epsilon)
+                claims[group] = replace(claim, training_epsilon=spent)
         if len(set(targets.values())) == 1 or None in targets.values():
             return claims  # one axis must not mix two kinds of epsilon
-        return {k: replace(x, training_epsilon=targets[k]) for k, x in claims.items()}
-
-    def claim(self, group: Group) -> CombinedGuarantee:
-        """Return the guarantee for a point, protocol and request."""
-        if group[1:] == (TRAINING, ""):
-            spent = self._spent_in_training.get(group[0])
-            return CombinedGuarantee(training_epsilon=_finite_or_none(spent))
-        return self.claims.get(group, CombinedGuarantee.of(()))
-
-    @cached_property
-    def _spent_in_training(self) -> dict[Place, float]:
-        frame = self.view.summary()
-        frame = frame[(frame["metric"] == EPSILON) & (frame["request"] == "")]
-        return dict(zip(self._points_of_rows(frame), frame["mean"], strict=True))
+        return claims | {
+            k: replace(claims[k], training_epsilon=x) for k, x in targets.items()
+        }
 
     def _points_of_rows(self, frame: "pd.DataFrame") -> list[Place]:
         """Return the point of every row of a frame with the axes as columns."""
@@ -467,7 +509,8 @@ def other_axes(sweep: SweepLines) -> list[str]:
     for axis in sweep.view.axes:
         names += [name for name, d in sweep.dimensions.items() if d.axis == axis]
         names.append(axis)
-    return names
+    asked = (name for name in sweep.dimensions if name in sweep.columns)
+    return list(dict.fromkeys((*names, *asked)))
 
 
 def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
@@ -477,10 +520,6 @@ def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
         for name, value in zip(names, values, strict=True)
         if value != ""
     )
-
-
-def _group(place: Place, row: Mapping[Any, Any]) -> Group:
-    return place, row["protocol"], row["request"]
 
 
 def _finite_or_none(value: Any) -> float | None:

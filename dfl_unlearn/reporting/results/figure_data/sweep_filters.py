@@ -1,7 +1,7 @@
 """Selection of a sweep's results by the values of its axes and by protocol."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from dfl_unlearn._core import validate
@@ -10,6 +10,7 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.setting_labels import shortened
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan, shown
+from dfl_unlearn.reporting.results.sweep_dimensions import setting_word
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 Where = Mapping[str, Any] | None
@@ -48,8 +49,28 @@ def axis_or_dimension(view: SweepView, name: str) -> str:
         d for d in view.dimensions if _FAULT.sub("", d.path) == _FAULT.sub("", name)
     ]
     if len(meant) != 1:
-        return name
+        axes = [axis for axis in view.axes if setting_word(axis) == name]
+        return axes[0] if len(axes) == 1 and not meant else name
     return meant[0].path if meant[0].path in view.axes else meant[0].name
+
+
+def overlay_column(view: SweepView, name: str | None) -> str | None:
+    """Return what the argument ``overlay`` of a plot stands for."""
+    if name is None:
+        return None
+    validate.of_type(str, why="e.g. 'topology'", overlay=name)
+    return axis_or_dimension(view, name)
+
+
+def short_names(view: SweepView, axes: Iterable[str]) -> str:
+    """List some axes or dimensions in a message, by the names that a plot takes."""
+    names = []
+    for axis in axes:
+        own = [d.name for d in view.dimensions if d.path == axis and d.is_number]
+        word = own[0] if own else setting_word(axis)
+        is_clear = word == "protocol" or axis_or_dimension(view, word) == axis
+        names.append(word if is_clear else axis)
+    return ", ".join(dict.fromkeys(names))
 
 
 def _request_ids(view: SweepView) -> set[str]:
@@ -105,7 +126,9 @@ def _as_in_view(view: SweepView, axis: str, given: Any) -> Any:
     return [numbers.get(str(shown(one)), one) for one in given]
 
 
-def matching(settings: Sequence[Mapping[str, Any]], where: Where) -> list[bool]:
+def matching(
+    view: SweepView, settings: Sequence[Mapping[str, Any]], where: Where
+) -> list[bool]:
     """Return which settings pass a filter.
 
     Values are compared as they are shown. If none is shown as the wanted one, those
@@ -117,14 +140,15 @@ def matching(settings: Sequence[Mapping[str, Any]], where: Where) -> list[bool]:
         if axis not in settings[0]:
             raise InvalidArgumentError(
                 f"where: must name axes, got {validate.safe_repr(name)}; this sweep "
-                f"has {', '.join(settings[0])}"
+                f"has {short_names(view, settings[0])}"
             )
         values = [setting[axis] for setting in settings]
         wanted = given if isinstance(given, list | tuple) else [given]
         if axis == "protocol":
             hits = is_selected(values, wanted)
         else:
-            meant = {x for one in wanted for x in _meant_values(axis, one, values)}
+            word = short_names(view, [axis])
+            meant = {x for one in wanted for x in _meant_values(word, one, values)}
             hits = [axis_value_text(value) in meant for value in values]
         kept = [old and hit for old, hit in zip(kept, hits, strict=True)]
     if settings and not any(kept):

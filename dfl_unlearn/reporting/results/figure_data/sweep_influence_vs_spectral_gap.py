@@ -110,11 +110,15 @@ def describe_correlations(panels: Sequence[GapPanel]) -> str:
 
 def _gaps(sweep: SweepLines) -> dict[Place, SeedStatistics]:
     """Return each point's spectral gap over its seeds, named as a metric or not."""
-    if lines := sweep.lines_for_metric(GAP):
-        return {line.group[0]: next(iter(line.worlds.values())) for line in lines}
-    by_case = sweep.dimensions[GAP].values
-    values = grouped((sweep.points_by_case[case], by_case[case]) for case in by_case)
-    return {place: SeedStatistics.of(gaps) for place, gaps in values.items()}
+    lines = sweep.lines_for_metric(GAP) or sweep.lines_of_column(GAP)
+    return {
+        line.group[0]: next(iter(line.worlds.values()))
+        for line in sorted(lines, key=_seeds)
+    }
+
+
+def _seeds(line: SummaryLine) -> int:
+    return max(value.count for value in line.worlds.values())
 
 
 def _requester(sweep: SweepLines, line: SummaryLine) -> str:

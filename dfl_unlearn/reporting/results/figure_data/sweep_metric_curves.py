@@ -13,7 +13,7 @@ from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
 from dfl_unlearn.reporting.results.figure_data.epsilon_settings import (
@@ -29,8 +29,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     format_axis_values,
     other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import axis_or_dimension
-from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    axis_or_dimension,
+    short_names,
+)
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS, UNSET
 from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME, INFLUENCE_METRICS
 
@@ -86,12 +89,13 @@ def protocol_curves_along_axis(
     layers = []
     for values, members in _panels(sweep, lines, levels, by).items():
         own = [line for line in members if not _lacks(sweep, line, axis)]
+        setting = dict(zip(by, values, strict=True))
         curves = []
         for name, part in _by_protocol(own, world).items():
             part.sort(key=place)
             curves.append(SweepCurve(name, tuple(map(place, part)), tuple(part), world))
         flat = [line for line in members if _lacks(sweep, line, axis)]
-        curves += _level_curves(sweep, flat, axis, world)
+        curves += _level_curves(sweep, flat, axis, world, setting)
         plain = [line for line in own if not line.group[1].startswith(BASELINES)]
         plain = [p for p in plain if world == "after" and "reference" in p.worlds]
         first = min((line.group[1] for line in plain), default="")
@@ -100,13 +104,12 @@ def protocol_curves_along_axis(
         }
         points = np.array(sorted(means.items())).T
         retrained = [Series("retrained", *points)] if means else []
-        setting = dict(zip(by, values, strict=True))
         layers.append(CurveLayer(setting, tuple(curves), retrained))
     return scale, layers
 
 
-def varied_with_gap(sweep: SweepLines, layers: Iterable[CurveLayer]) -> str:
-    """Return a sentence on what differs along a line over the spectral gap, or ""."""
+def varied_along_lines(sweep: SweepLines, layers: Iterable[CurveLayer]) -> str:
+    """Return a sentence on what differs along a line besides its axis, or ""."""
     names = dict.fromkeys(
         sweep.axis_name(name)
         for layer in layers
@@ -120,14 +123,13 @@ def varied_with_gap(sweep: SweepLines, layers: Iterable[CurveLayer]) -> str:
 
 def overlay_along(sweep: SweepLines, name: str, axis: str) -> str:
     """Return the axis or dimension that a user names for an overlay along ``axis``."""
-    validate.of_type(str, why="e.g. 'topology'", overlay=name)
     overlay = _rest_of_axis(sweep, axis_or_dimension(sweep.view, name), axis)
-    known = [other for other in other_axes(sweep) if other != axis]
-    if overlay not in known:
-        others = [other for other in sweep.view.axes if other != axis]
+    if overlay == axis or overlay not in ("protocol", *other_axes(sweep)):
+        others = short_names(sweep.view, (x for x in sweep.view.axes if x != axis))
         raise InvalidArgumentError(
-            f"overlay: must name an axis besides {axis}, got "
-            f"{validate.safe_repr(name)}; this sweep has {', '.join(others) or 'none'}"
+            f"overlay: must name an axis besides {short_names(sweep.view, [axis])}, "
+            f"got {validate.safe_repr(name)}; this sweep has {others or 'none'}, or "
+            "give any other column of to_frame()"
         )
     return overlay
 
@@ -150,9 +152,11 @@ def heat_map_grids_by_protocol(
     for name, part in parts.items():
         if len(_group_by(part, axes)) < len(part):
             varied = distinguishing_axes(part, list(axes), other_axes(sweep))
+            first = short_names(sweep.view, varied[:1])
             raise InvalidArgumentError(
                 "axes: must leave one value per cell, got several, which differ in "
-                f"{', '.join(varied)}; fix them with where={{{varied[0]!r}: ...}}"
+                f"{short_names(sweep.view, varied)}; fix them with "
+                f"where={{{first!r}: ...}}"
             )
         name += sweep.bound_remark(metric, (line.group for line in part))
         grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
@@ -179,7 +183,10 @@ def missing_from_heat_map(
 
 
 def _lacks(sweep: SweepLines, line: SummaryLine, axis: str) -> bool:
-    return axis in sweep.dimensions and line.setting[axis] == ""
+    """Return whether a result has no place along a dimension."""
+    dimension = sweep.dimensions.get(axis)
+    absent = ("", UNSET) if dimension and dimension.unset else ("",)
+    return dimension is not None and line.setting[axis] in absent
 
 
 def _rest_of_axis(sweep: SweepLines, axis: str, other: str) -> str:
@@ -217,7 +224,7 @@ def _in_place_of_absent(
     return [
         name
         for name, dimension in sweep.dimensions.items()
-        if name not in (*by, *along) and name != GAP and not dimension.is_of_protocol
+        if name not in (*by, *along) and dimension.axis and not dimension.is_of_protocol
         if presence(name) in absences and any(presence(name))
         if len(_group_by(lines, [*by, name])) == len(_group_by(lines, by))
     ]
@@ -239,7 +246,7 @@ def _panels(
         return all(axis in free or line.setting[axis] == value for axis, value in pairs)
 
     def absent(line: SummaryLine) -> list[str]:
-        return [axis for axis in options if _lacks(sweep, line, axis)]
+        return [axis for axis in options if line.setting[axis] == ""]
 
     panels: dict[tuple[Any, ...], list[SummaryLine]] = {}
     for line in sorted(lines, key=lambda line: len(absent(line))):
@@ -255,13 +262,26 @@ def _panels(
 
 
 def _level_curves(
-    sweep: SweepLines, lines: list[SummaryLine], axis: str, world: World
+    sweep: SweepLines,
+    lines: list[SummaryLine],
+    axis: str,
+    world: World,
+    panel: Mapping[str, Any],
 ) -> Iterator[SweepCurve]:
-    """Yield a curve without coordinates for each result that lacks the dimension."""
+    """Yield a curve without coordinates for each result that lacks the dimension.
+
+    Its name has any number in which it departs from the setting of its ``panel``.
+    """
     by = distinguishing_axes(lines, [], other_axes(sweep))
+    numbers = [
+        x for x in panel if x in sweep.dimensions and sweep.dimensions[x].is_number
+    ]
     for line in lines:
-        name = _name_without(sweep, line, axis, by)
-        words = filter(None, (name, f"no {sweep.axis_name(axis)}"))
+        own = [x for x in numbers if line.setting[x] != panel[x] and x not in by]
+        name = _name_without(sweep, line, axis, [*by, *own])
+        words = filter(
+            None, (name, f"{line.setting[axis] or 'no'} {sweep.axis_name(axis)}")
+        )
         yield SweepCurve(", ".join(words), (), (line,), world)
 
 
@@ -289,12 +309,15 @@ def _axis_scale(
 ) -> AxisScale:
     if not lines:
         raise MissingInputError(
-            f"axis: must have a value in a complete case, got none of {axis}; choose "
-            "another axis"
+            f"axis: must have a value in a complete case, got none of "
+            f"{short_names(sweep.view, [axis])}; choose another axis"
         )
     values = (line.setting[axis] for line in lines)
     scale = choose_axis_scale(values, sweep.axis_name(axis))
-    return replace(scale, axis=axis, is_epsilon=varies_epsilon(axis))
+    is_stated = axis not in sweep.dimensions or bool(sweep.dimensions[axis].axis)
+    return replace(
+        scale, axis=axis, is_epsilon=varies_epsilon(axis), is_stated=is_stated
+    )
 
 
 def _unevenness(numbers: Floats) -> float:
@@ -306,16 +329,15 @@ def shown_lines(
     sweep: SweepLines, metric: str, axes: Sequence[str]
 ) -> tuple[World, list[SummaryLine]]:
     """Return which model's values (``world``) to show, and the metric's lines."""
-    numbers = [name for name, d in sweep.dimensions.items() if d.is_number]
-    names = ", ".join(sweep.view.axes) or "the sweep's axes"
     for axis in axes:
         if axis not in (*sweep.view.axes, *sweep.dimensions):
+            names = short_names(sweep.view, sweep.view.axes) or "the sweep's axes"
             raise InvalidArgumentError(
                 f"axis: must be one of {names}, got {validate.safe_repr(axis)}; or "
-                f"give one of the numbers {', '.join(numbers)}"
+                f"give one of the numbers {', '.join(_numeric_columns(sweep))}"
             )
     lines = [line for line in sweep.lines if line.metric == metric]
-    lines = list(map(sweep.expanded, lines or sweep.recorded_costs(metric)))
+    lines = list(map(sweep.expanded, lines or sweep.lines_of_column(metric)))
     paths = (sweep.dimensions[a].path if a in sweep.dimensions else a for a in axes)
     is_over_protocols = any(path.startswith("unlearning") for path in paths)
     if metric in INFLUENCE_METRICS and not is_over_protocols:
@@ -349,14 +371,22 @@ def _remedy_for_missing(sweep: SweepLines, metric: str) -> str:
             "the sweep in a new folder"
         )
     measured = {line.metric for line in sweep.lines if line.worlds}
-    measured |= {cost.metric for cost in COSTS if sweep.recorded_costs(cost.metric)}
+    measured.update(_numeric_columns(sweep))
     titled = [name for name in COLUMNS if COLUMNS[name].title == metric]
     if titled and titled[0] in measured:
         return f"that column is the metric {titled[0]!r}"
-    return (
-        f"choose one of {', '.join(sorted(measured))}, or plot another column of "
-        "to_frame(), such as an ε, with pandas"
-    )
+    return f"choose one of {', '.join(sorted(measured))}"
+
+
+def _numeric_columns(sweep: SweepLines) -> list[str]:
+    """Return the columns of the frame that have a number, without the deviations."""
+    columns = sweep.frame_columns
+    return [d.name for d in sweep.view.dimensions if d.is_number] + [
+        name
+        for name, values in columns.items()
+        if name.removesuffix("-std") == name or name.removesuffix("-std") not in columns
+        if any(type(x) in (int, float) and np.isfinite(x) for x in values.values())
+    ]
 
 
 def _with_given_names(

@@ -357,7 +357,7 @@ def test_a_certified_release_says_what_it_rests_on_and_what_it_leaves_out(run):
         "momentum",
         "start",
     }
-    text = str(claim)
+    text = claim.to_text()
     assert "model released before the request" in text
     assert "each certificate applies separately" in text
     assert "choosing it from data that includes the forget set" in text

@@ -100,8 +100,10 @@ def test_the_guarantee_is_conditional_on_the_recipe():
     claim = elsewhere.certificate
     assert claim.status == "certified_conditional"
     assert claim.reasons == ("training recipe: assumed",)
-    assert "10 full-batch gradient steps in float64, learning rate 0.3" in str(claim)
-    assert "training record" not in str(claim)
+    assert (
+        "10 full-batch gradient steps in float64, learning rate 0.3" in claim.to_text()
+    )
+    assert "training record" not in claim.to_text()
     assert claim.noise_std == pytest.approx(here.certificate.noise_std, rel=1e-9)
 
 

@@ -73,7 +73,7 @@ def test_the_certificate_is_the_cost_of_the_group(run):
     assert certificate.epsilon == curve.to_epsilon(1e-5).epsilon
     assert certificate.group_size == 2
     assert (certificate.sensitivity, certificate.noise_std) == (1.0, 2.0)
-    assert "all training messages are covered" in str(certificate)
+    assert "all training messages are covered" in certificate.to_text()
     *of_the_proof, secret = certificate.assumptions
     assert {a.source for a in of_the_proof} == {"clipped", "proven"}
     assert secret.name == "secret noise"

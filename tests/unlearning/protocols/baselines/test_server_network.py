@@ -136,7 +136,7 @@ def test_a_folder_keeps_the_server_and_no_claim_is_made_against_it(run, tmp_path
     assert read.topology.server
     assert read.topology.fingerprint() != load_topology("complete", n=4).fingerprint()
     assert list(load_outcomes(read)[0].messages) == list(outcome.messages)
-    assert "does not hold against it" in str(outcome.certificate)
+    assert "does not hold against it" in outcome.certificate.to_text()
 
 
 def test_other_weights_and_faults_of_links_between_peers_are_refused(run):

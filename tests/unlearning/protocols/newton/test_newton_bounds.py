@@ -62,8 +62,10 @@ def test_the_bounds_of_logistic_regression_before_and_after(rested):
         assert constant in text
     assert "B = 1 from the stored samples" in text
     for sentence in outcome.evidence.notes:
-        assert sentence not in str(certificate)
-    assert not {"0.0858093", "0.240351", "Delta_pri"} & set(str(certificate).split())
+        assert sentence not in certificate.to_text()
+    assert not {"0.0858093", "0.240351", "Delta_pri"} & set(
+        certificate.to_text().split()
+    )
 
 
 def test_one_exact_step_has_newtons_part_alone(rested):
@@ -88,7 +90,7 @@ def test_a_bound_before_never_changes_the_status(rested):
     assert outcome.certificate.status == "certified"
     assert outcome.certificate.epsilon == certificate.epsilon
     assert "L + lambda |theta|" in str(outcome.evidence)
-    assert str(outcome.certificate) == str(certificate)
+    assert outcome.certificate.to_text() == certificate.to_text()
     assert outcome.info["prior_bound"] > 15.4
 
 

@@ -85,13 +85,13 @@ def test_above_the_cap_it_stays_heuristic_and_keeps_by_how_much(run):
     assert certificate.bound == "none"
     assert "distance to the exact minimizer: estimated" in certificate.reasons
     assert shown(certificate) == "missed"
-    assert "it is above the cap" in str(certificate)
+    assert "it is above the cap" in certificate.to_text()
     target = exact_minimizer(run, run.data.without(REQUEST), gradient_norm=1e-13).theta
     corrected = outcome.state.params - certificate.noise_std * noise_of(outcome)
     bound = outcome.evidence.notes[1].rpartition(", above the cap: ")[2]
     assert float(bound) >= float((corrected - target).norm(dim=1).max())
     assert float(bound) > protocol.residual_cap
-    assert bound not in str(certificate)
+    assert bound not in certificate.to_text()
 
 
 def test_nothing_is_summed_to_check_what_cannot_be_certified(run):

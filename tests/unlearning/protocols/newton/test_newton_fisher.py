@@ -223,7 +223,7 @@ def test_every_constant_is_named_with_its_origin(run):
         )
     ]
     assert len(outcome.evidence.measured) == len(numbers)
-    text = str(certificate)
+    text = certificate.to_text()
     for number in numbers:
         assert f"{number:.6g}" in str(outcome.evidence)
         assert f"{number:.3g}" not in text
@@ -283,7 +283,9 @@ def test_a_network_is_heuristic(curvature):
     assert "convex loss: violated" in certificate.reasons
     assert "distance to the exact minimizer: estimated" in certificate.reasons
     assert outcome.ledger.entries[0].status == "heuristic"
-    assert str(certificate).startswith("HEURISTIC — not a certified (ε,δ) guarantee: ")
+    assert certificate.to_text().startswith(
+        "HEURISTIC — not a certified (ε,δ) guarantee: "
+    )
 
 
 def test_plain_steps_refuse_negative_curvature_before_any_charge():
@@ -299,7 +301,7 @@ def test_taking_training_as_converged_proves_nothing(run, curvature):
     protocol = NewtonFisher(curvature=curvature, assume_stationary=True)
     outcome = unlearn(run, REQUEST, protocol)
     assert outcome.certificate.status == "heuristic"
-    assert "are not noised" in str(outcome.certificate)  # the mean model at least
+    assert "are not noised" in outcome.certificate.to_text()  # the mean model at least
     assert {m.kind for m in outcome.messages} >= {"mean model", "noised model"}
 
 
@@ -311,8 +313,9 @@ def test_adaptive_requests_lower_the_status(run):
 
 
 def test_a_weak_epsilon_is_called_weak(run):
-    assert "weak: ε > 10" in str(
-        unlearn(run, REQUEST, NewtonFisher(epsilon=11.0)).certificate
+    assert (
+        "weak: ε > 10"
+        in unlearn(run, REQUEST, NewtonFisher(epsilon=11.0)).certificate.to_text()
     )
 
 
@@ -355,7 +358,7 @@ def test_releases_from_secret_state_are_charged_to_all_who_went_into_it(run):
     assert last.ledger.epsilon("peer:1", "public", 1e-5) == pytest.approx(four)
     assert spent(last, "peer:2")[0] == 0  # it had no part in that request
     assert last.certificate.epsilon == 1.0
-    assert "these samples' privacy budget again" in str(last.certificate)
+    assert "these samples' privacy budget again" in last.certificate.to_text()
     # From the noised models alone nothing is paid again.
     before = unlearn(run, requests[:3], secret)
     after = unlearn(before.as_run(), requests[3], NewtonFisher())
@@ -408,7 +411,9 @@ def test_a_claim_does_not_rest_on_earlier_ones(run, request_, protocol, status, 
     second = ForgetRequest.samples(peer=peer, indices=[1])
     later = unlearn(first.as_run(), second, NewtonFisher())
     assert (later.certificate.status, later.certificate.epsilon) == ("certified", 1.0)
-    assert "for request r0: computed from data that still" in str(later.certificate)
+    assert (
+        "for request r0: computed from data that still" in later.certificate.to_text()
+    )
     assert [e.status for e in later.ledger.entries] == [status, "certified"]
 
 
@@ -418,8 +423,8 @@ def test_retraining_later_leaves_earlier_releases_spent(run):
     assert outcome.certificate.status == "exact"
     assert spent(outcome, "peer:1") == pytest.approx([1.0, 0.0])
     told = "1 earlier noised release"
-    assert told in str(outcome.certificate)
-    assert told not in str(unlearn(run, REQUEST, Retrain()).certificate)
+    assert told in outcome.certificate.to_text()
+    assert told not in unlearn(run, REQUEST, Retrain()).certificate.to_text()
 
 
 def test_a_solver_that_fails_under_a_claim_tells_no_numbers(run, monkeypatch):

@@ -127,7 +127,7 @@ def check(kind, request, outcome):
         for a in certificate.assumptions
         if a.source == "assumed" or a.state == "unknown"
     ]
-    words = str(certificate)
+    words = certificate.to_text()
     stored = json.loads(certificate.to_json())
     assert Certificate.from_json(certificate.to_json()) == certificate
     assert {e.status for e in outcome.ledger.entries} == {certificate.status}

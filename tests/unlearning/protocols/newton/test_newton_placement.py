@@ -96,7 +96,7 @@ def test_every_peer_adds_the_one_noised_correction_to_its_own_model(run):
     assert certificate.sensitivity == pytest.approx(3.03)
     assert certificate.noise_std == gaussian_noise_std(1.0, 1e-5, 3 * 1.01)
     assert len(outcome.ledger.entries) == 1
-    assert "final models is not noised" in str(certificate)
+    assert "final models is not noised" in certificate.to_text()
     assert {m.kind for m in outcome.messages} >= {"noised correction"}
 
 
@@ -136,8 +136,8 @@ def test_secret_state_keeps_the_models_before_the_noise_for_the_next_request(run
         kept + first.certificate.noise_std * noise_of(first),
         atol=1e-12,
     )
-    assert "remain at the peers as secret state" in str(first.certificate)
-    assert "secret state" not in str(unlearn(run, REQUEST, even).certificate)
+    assert "remain at the peers as secret state" in first.certificate.to_text()
+    assert "secret state" not in unlearn(run, REQUEST, even).certificate.to_text()
     second = unlearn(first.as_run(), requests[1], secret)
     certificate = second.certificate
     assert (certificate.status, certificate.epsilon) == ("certified", 1.0)
@@ -322,7 +322,7 @@ def test_the_sources_preset_is_heuristic_and_says_why(run):
         "Fisher error: estimated",
         "recovery rounds: violated",
     )
-    assert "training is assumed to have converged" in str(certificate)
+    assert "training is assumed to have converged" in certificate.to_text()
     flooded = [m for m in outcome.messages if m.kind == "noised correction"]
     assert len(flooded) == 2 * N - N + 1  # 2|E| - N + 1 on a ring
 

@@ -195,7 +195,7 @@ def test_other_owners_parts_are_sent_and_counted(model):
     inbound = [m for m in outcome.messages if "forgotten" in m.kind]
     assert {m.source for m in inbound} == set(range(1, N))
     assert outcome.cost.messages == 2 * (N - 1) + check_messages(model)
-    assert "other owners" in str(outcome.certificate)
+    assert "other owners" in outcome.certificate.to_text()
 
 
 @every_model
@@ -416,7 +416,7 @@ def test_parameters_of_other_layers_stay_and_are_named(no_noise):
     outcome = unlearn(run, SAMPLES, NAME)
     moved = run.model.named(outcome.state.params[0] - run.state.mean().float())
     assert [name for name in moved if not moved[name].any()] == ["1.weight", "1.bias"]
-    assert "8 parameters outside linear" in str(outcome.certificate)
+    assert "8 parameters outside linear" in outcome.certificate.to_text()
 
 
 # Run folders.
@@ -519,7 +519,7 @@ def test_a_large_softmax_takes_the_kronecker_step_and_says_why():
     outcome = unlearn(run, request, NAME)
     certificate, why = outcome.certificate, "4,096 parameters, and this model has 4,490"
     assert (certificate.status, certificate.epsilon) == ("heuristic", None)
-    assert why in str(certificate)
+    assert why in certificate.to_text()
     assert why in " ".join(str(outcome).split())
     target = exact_minimizer(run, run.data.without(outcome.request)).theta
     before, after = ((x.state.mean() - target).norm() for x in (run, outcome))

@@ -79,7 +79,7 @@ def test_every_peer_steps_once_per_lap_and_relays_are_counted(network, peers):
     assert sent == sum(edges) * (2 if network == "server" else 1)
     assert outcome.cost.computing_peers == peers
     assert outcome.certificate.status == "certified"
-    assert f"{len(holders)} hops in laps" in str(outcome.certificate)
+    assert f"{len(holders)} hops in laps" in outcome.certificate.to_text()
     assert "took laps" in notes_of(outcome)
 
 
