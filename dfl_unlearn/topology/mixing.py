@@ -210,7 +210,7 @@ def uniform(graph: nx.Graph) -> csr_array:
     """
     heard = Links.of(csr_array(adjacency_matrix(graph).T))
     degrees = _degrees(heard)
-    weights = _matrix_from_edge_weights(heard, 1.0 / (1.0 + degrees[heard.row]))
+    weights = _matrix_from_edge_weights(heard, np.divide(1.0, 1 + degrees[heard.row]))
     if not is_doubly_stochastic(weights):
         remedy = (
             "add arcs until all in- and out-degrees are equal, or use out-degree "

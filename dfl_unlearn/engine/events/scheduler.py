@@ -100,7 +100,7 @@ class EventPlanner:
         parts = self._trainer.model_parts
         self._columns = [slice(k, None, parts) for k in range(parts)] + [slice(None)]
         self._payloads = [  # bytes of each part
-            len(range(setup.model.size)[part]) * config.item_size
+            len(range(*part.indices(setup.model.size))) * config.item_size
             for part in self._columns
         ]
         self.timing = EventTiming(setup, self._trainer.period_s)
