@@ -14,7 +14,7 @@ training = { converge = false, rounds = 10 }
 forget = [{ kind = "class", class_id = 1 }]
 unlearning = [{ use = "at-peer", method = "original" }, { use = "retrain" }]
 """
-NOTE = "at-peer.original forgot almost nothing"
+NOTE = "original forgot almost nothing"
 
 
 @pytest.mark.long

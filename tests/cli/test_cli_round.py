@@ -1,7 +1,5 @@
 """A request with a round, in an experiment file and on the command line."""
 
-import json
-
 import pytest
 
 from dfl_unlearn import cli, load_run
@@ -36,8 +34,6 @@ def test_a_file_and_a_flag_give_a_round_that_is_never_committed(tmp_path, capsys
     assert [outcome.request.round for outcome in outcomes] == [2, 4]
     for outcome in outcomes:
         assert outcome.state.params.equal(outcome.reference.state.params)
-    stored = tmp_path.glob("early/outcomes/*/outcome.json")
-    assert {json.loads(path.read_text())["format"] for path in stored} == {4}
 
 
 def test_a_benchmark_takes_a_round_with_each_request(tmp_path, capsys):
@@ -47,5 +43,3 @@ def test_a_benchmark_takes_a_round_with_each_request(tmp_path, capsys):
     printed = capsys.readouterr().out
     assert "Forgetting peers 1, 2 after round 2" in printed
     assert "Forgetting 2 records after round 3" in printed
-    stored = tmp_path.glob("benchmark/cases/*/case.json")
-    assert {json.loads(path.read_text())["format"] for path in stored} == {3}

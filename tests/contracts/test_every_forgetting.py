@@ -202,7 +202,9 @@ def test_training_goes_on_without_a_peer_that_leaves(name, case):
     request = ForgetRequest.whole_peer(OWNER, departure="leave")
     run = unlearn(trained(case), request, name).as_run()
     assert not run.state.slots
-    again = unlearn(run, ForgetRequest.samples(peer=3, indices=[0]), "fine-tune")
+    again = unlearn(
+        run, ForgetRequest.samples(peer=3, indices=[0]), FineTune(rounds=10)
+    )
     assert again.cost.messages
     assert all(OWNER not in (m.source, m.target) for m in again.messages)
 

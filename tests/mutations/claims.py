@@ -138,7 +138,9 @@ FAULTS = [
     ),
     Fault(
         name="who holds a model from before is named as an observer",
-        test=lambda: test_what_claims_rest_on.check_observers("newton-fisher, view"),
+        test=lambda: test_what_claims_rest_on.check_observers(
+            "newton-fisher, from zero"
+        ),
         plant=lambda: mock.patch.object(
             variant_base_class, "observers_without_prior_view", release_recipients
         ),

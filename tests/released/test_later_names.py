@@ -91,7 +91,9 @@ def test_a_study_never_calls_a_user_s_entry_in_place_of_ours(tmp_path):
         for name in filter(registry.is_built_in, later):
             # It takes no argument, so any call fails.
             registry.register(name)(dfl.measures(default=False)(entry_of("script")))
-    pd.DataFrame({"x": range(90), "y": [0, 1] * 45}).to_csv(tmp_path / "rows.csv")
+    pd.DataFrame({"x": [0.5, 2, 3] * 30, "y": [0, 1] * 45}).to_csv(
+        tmp_path / "rows.csv"
+    )
     data = dfl.PeerData.from_table(tmp_path / "rows.csv", "y", peers=3)
     dfl.simulate("path", data, "logistic", rounds=3, folder=tmp_path / "run")
     run = dfl.load_run(tmp_path / "run")

@@ -253,10 +253,10 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
     with opened(browser, file) as page:
         page.tab.locator(".round").focus()
         page.tab.keyboard.press("End")
-        assert f"peer 2 ({label})" in page.tab.inner_text(".peers table.in")
+        assert f"peer {label}" in page.tab.inner_text(".peers table.in")
         click_peer(page, 2)
         words = "document.querySelector('#network .hovertext').textContent"
-        assert f"peer 2 ({label})" in page.js(words)
+        assert f"peer {label}" in page.js(words)
         reach = page.tab.inner_text("#reach")
         assert reach.startswith(f"The influence of peer 2 ({label}) reached")
         assert page.js("document.querySelectorAll('main img').length") == 0
