@@ -22,6 +22,7 @@ ALLOWED = {
     # It measures the distance to the retained minimum, and nothing follows its release.
     "newton-fisher alone": "certified",
     "one-shot-newton": "certified",
+    "own-models": "certified",
     # It minimizes the retained loss from zero, and reads nothing that training made.
     "fast-retrain": "exact",
     # Others' code trains after the request, and is trusted to leave the rows alone.

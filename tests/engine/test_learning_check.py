@@ -76,7 +76,7 @@ LEARN_NOTHING = {
             "ring",
             loaded(),
             "logistic",
-            dfl.SimulationConfig.plain(trainer=private(3000.0)),
+            dfl.SimulationConfig.plain(trainer=private(3000.0), seed=0),
         ),
         "less noise",
     ),

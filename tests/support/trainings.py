@@ -36,6 +36,7 @@ ARCS = nx.DiGraph([*((i, (i + 1) % N) for i in range(N)), (0, 3), (5, 2)])
 DATA = blobs([9, 8, 10, 8, 11, 9, 8, 12], features=4)
 USUAL = SimulationConfig.plain(
     rounds=ROUNDS,
+    seed=0,  # other processes draw the same private noise
     local=LocalSteps(batch_size=4, learning_rate=0.05),
     dtype="float64",
     evaluate_every=3,

@@ -68,8 +68,8 @@ def test_given_positions_go_by_the_nodes_names_else_by_the_peers_numbers():
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"oslo": (0, 0), "cork": (1, 1)}, r"for peer 1 \(bern\), got None"),
-        (PLACES | {"cork": (0, np.inf)}, r"for peer 2 \(cork\), got \(0, inf\)"),
+        ({"oslo": (0, 0), "cork": (1, 1)}, r"for peer bern, got None"),
+        (PLACES | {"cork": (0, np.inf)}, r"for peer cork, got \(0, inf\)"),
         (WANTED[:2], "each of 3 peers, got 2"),
         (np.ones((3, 2)), "must differ"),
         ("spring", "spring_layout"),

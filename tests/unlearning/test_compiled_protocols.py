@@ -61,7 +61,7 @@ def test_a_hop_in_one_call_is_the_usual_step(asked, monkeypatch):
     with monkeypatch.context() as patch:
         patch.delattr(Token, "descend")
         fused = unlearn(run, asked, RrDu(hops=40))
-    monkeypatch.setattr(Token, "steps_in_one_call", False)
+    monkeypatch.setattr(Token, "_steps_in_one_call", False)
     usual = unlearn(run, asked, RrDu(hops=40))
     torch.testing.assert_close(fused.state.params, usual.state.params)
     assert fused.cost.sample_gradients == usual.cost.sample_gradients

@@ -310,7 +310,7 @@ def test_more_rounds_are_charged_before_they_begin():
     assert gradients == 3 * samples_per_round(run.data, run.config)
     assert samples_per_round(run.data, run.config) == round(0.5 * sum(SIZES))
     outcome = unlearn(run, ForgetRequest.samples(peer=0, indices=[1]), "fine-tune")
-    assert [e.mechanism.steps for e in outcome.ledger.entries] == [4, 3, 10]
+    assert [e.mechanism.steps for e in outcome.ledger.entries] == [4, 3, 1]
     assert len(run.ledger.entries) == 2
 
 

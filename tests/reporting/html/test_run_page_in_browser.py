@@ -258,7 +258,7 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer {label}" in page.js(words)
         reach = page.tab.inner_text("#reach")
-        assert reach.startswith(f"The influence of peer 2 ({label}) reached")
+        assert reach.startswith(f"The influence of peer {label} reached")
         assert page.js("document.querySelectorAll('main img').length") == 0
 
 

@@ -71,14 +71,14 @@ def assert_respects_the_network(outcome, *, replays=False):
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", FOUR_FAULTS, ids=lambda fault: type(fault).__name__)
-def test_eleven_protocols_run_and_the_others_name_one_of_them(fault):
+def test_twelve_protocols_run_and_the_others_name_one_of_them(fault):
     run = trained((fault,))
     reasons = incompatibility_reasons(run.config)
     reasons = {
         name: why for name, why in reasons.items() if unlearners.is_built_in(name)
     }
     accepted = [name for name, why in reasons.items() if not why]
-    assert len(accepted) == 11
+    assert len(accepted) == 12
     for name in accepted:
         outcome = unlearn(run, PEER, {"rr-du": TOKEN, "at-peer": "r2d"}.get(name, name))
         assert outcome.status == "complete"

@@ -130,7 +130,7 @@ def test_rounds_that_followed_are_counted_too(run):
     tuned = unlearn(run, samples(5, peer=2), "fine-tune")
     later = run.replaced(ledger=tuned.ledger)
     certificate = unlearn(later, samples(0, 4), "dp-gossip").certificate
-    total = group_curve(steps(20), 2) + group_curve(steps(10), 2)
+    total = group_curve(steps(20), 2) + group_curve(steps(2), 2)
     assert certificate.epsilon == total.to_epsilon(1e-5).epsilon
 
 
