@@ -363,7 +363,7 @@ class SweepLines:
             row = result.rows["after"]
             cell = row.cells.get(name) or row.facts.get(name)
             if cell is None:
-                values = [self.frame_columns.get(name, {}).get(group)]
+                values: list[Any] = [self.frame_columns.get(name, {}).get(group)]
                 if by_case:
                     values = [by_case.get(trial.case.name) for trial in result.trials]
                 cell = Cell.of([x for x in values if type(x) in (int, float)])
