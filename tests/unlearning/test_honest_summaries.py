@@ -99,7 +99,8 @@ def test_an_epsilon_that_bounds_nothing_is_called_vacuous(samples, vacuous, tmp_
     dfl.write_report(outcome, tmp_path / "report.html")
     report = (tmp_path / "report.html").read_text("utf-8")
     receipt = outcome.as_run().save(tmp_path / "run").erase().receipt
-    for shown in (outcome, outcome.certificate, compared, studied, report, receipt):
+    issued = outcome.certificate.to_text()
+    for shown in (outcome, issued, compared, studied, report, receipt):
         assert ("bounds nothing" in words(shown)) == vacuous
     claim = "vacuous" if vacuous else "certified"
     assert (str(outcome.guarantee), outcome.guarantee.holds) == (claim, not vacuous)
@@ -192,11 +193,11 @@ def test_two_samples_are_not_judged_and_a_method_keeps_its_name(run):
 
 def test_rounds_to_recover_are_shown_only_if_named(run):
     result = dfl.compare(run, FEW, ["fine-tune"])
-    assert "rounds to recover" not in words(result)
+    assert "rounds to recover" not in result.to_text()
     assert "rounds to recover" not in result.to_markdown()
     assert "rounds to recover" in result.to_markdown(metrics=["rounds-to-recover"])
     assert "rounds to recover" in words(
-        replace(result, shown_metrics=("rounds-to-recover",))
+        replace(result, shown_metrics=("rounds-to-recover",)).to_text()
     )
 
 

@@ -127,7 +127,7 @@ def test_an_overlay_keeps_the_colour_and_the_status_of_a_protocol(loss, tmp_path
 @pytest.mark.long
 def test_an_overlay_needs_an_axis_with_few_values(tmp_path):
     root = sweep(tmp_path, {"ring": 0.0}, sizes=range(3, 10))
-    with pytest.raises(InvalidArgumentError, match=r"^overlay: .* has topology.use"):
+    with pytest.raises(InvalidArgumentError, match=r"^overlay: .* has topology, peers"):
         plot(root, "privacy-utility", overlay="graph")
     with pytest.raises(InvalidArgumentError, match="at most 6 values, got 7"):
         plot(root, "privacy-utility", overlay="n")
