@@ -166,4 +166,4 @@ def test_the_worst_peer_is_named():
     t = table(
         *(row(v, peer=i, hop=i, name=n) for i, v, n in [(0, 1.0, "a"), (1, 2.0, "bob")])
     )
-    assert "2 (peer 1 bob)" in str(t)
+    assert "2 (peer bob)" in str(t)

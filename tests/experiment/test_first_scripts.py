@@ -20,7 +20,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.errors import ConfigError, DflUnlearnError, UnknownNameError
+from dfl_unlearn.errors import DflUnlearnError, UnknownNameError
 from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     recovery_of_outcomes,
@@ -165,6 +165,6 @@ def test_a_crowded_comparison_breaks_no_word_of_a_title(run):
     assert "evaluations" in " ".join(texts).split()
 
 
-def test_a_dictionary_of_row_names_is_told_how_to_rename_rows(run):
-    with pytest.raises(ConfigError, match=r"pass a list.*names="):
-        compare(run, ForgetRequest.whole_peer(1), {"baseline": "retrain"})
+def test_a_dictionary_names_the_rows(run):
+    result = compare(run, ForgetRequest.whole_peer(1), {"baseline": "retrain"})
+    assert list(result) == ["baseline"]

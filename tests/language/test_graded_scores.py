@@ -96,7 +96,7 @@ def test_each_peer_has_the_scores_of_the_definitions(comparison, part):
 
 
 def test_questions_without_values_are_graded_and_matches_called_verbatim(comparison):
-    assert list(comparison.to_frame())[:10] == [*GRADED, *FACTS]
+    assert list(comparison.to_frame())[2:12] == [*GRADED, *FACTS]
     run = trained(value="")
     table = benchmark(
         run.topology,

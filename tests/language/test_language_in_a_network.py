@@ -70,7 +70,7 @@ def test_the_test_set_is_the_texts_of_no_peer():
 def test_only_held_out_texts_give_test_columns(peers, held_out):
     run = simulate("path", *peers(), rounds=1)
     assert ("on training texts" in " ".join(str(run).split())) != held_out
-    table = str(compare(run, REQUEST, "retrain"))
+    table = compare(run, REQUEST, "retrain").to_text()
     assert ("held-out" in table, "MIA AUC" in table) == (held_out, held_out)
     assert "forgotten facts at owner" in table
 

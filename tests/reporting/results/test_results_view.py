@@ -159,7 +159,7 @@ def test_the_configuration_is_plain_values():
         "initial_state",
         "training_residual",
     ]
-    assert config["unlearning"]["fine-tune"]["rounds"] == 10
+    assert config["unlearning"]["fine-tune"]["rounds"] is None  # its default
     assert plain(object()) == "object"
 
 

@@ -15,6 +15,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import selected_
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.study_names import StudyNames
 
+PLAIN = {"converge": False}  # otherwise the settings depend on the data
 STUDY = {"data": "gaussian-classes", "peers": 4}
 LOSS, CHURN = {"use": "message-loss"}, {"use": "markov-churn", "p_leave": 0.1}
 
@@ -40,21 +41,21 @@ def planned(root, axis, values):
     [
         (
             "training",
-            [{"local": {"learning_rate": 0.5, "warmup": 0}}, {}],
+            [PLAIN | {"local": {"learning_rate": 0.5, "warmup": 0}}, PLAIN],
             ["learning rate=0.5", "learning rate=0.1"],
         ),
         (
             "training",
             [
-                {"trainer": {"use": "dp-gossip", "epsilon": e, "rate": 0.2}}
+                PLAIN | {"trainer": {"use": "dp-gossip", "epsilon": e, "rate": 0.2}}
                 for e in (1, 8)
             ]
-            + [{"rounds": 100}],
+            + [PLAIN | {"rounds": 100}],
             [f"trainer=dp-gossip, epsilon={e}" for e in (1, 8)] + ["trainer=d-sgd"],
         ),
         (
             "training",
-            [{"local": {"batch_size": None}}, {}],
+            [PLAIN | {"local": {"batch_size": None}}, PLAIN],
             ["batch size=None", "batch size=32"],
         ),
         (

@@ -6,6 +6,7 @@ import pytest
 
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.migrations import upgraded
 from dfl_unlearn.reporting.results.case_notes import (
     CaseNote,
     notes_from_json,
@@ -96,7 +97,7 @@ def test_the_notes_of_an_earlier_case_get_their_kinds():
         "With r2d, at the owner, peer 2, the forget accuracy stayed at 9.0 %. Check.",
         "fine-tune forgot only in part: the peers' mean fell. Use 'retrain'.",
     ]
-    read = notes_from_json({"format": 1, "notes": texts})
+    read = notes_from_json(upgraded("case.json", {"format": 1, "notes": texts}))
     assert [(one.note.kind, one.label) for one in read] == [
         ("unconverged", ""),
         ("tuning-seed", "rr-du"),

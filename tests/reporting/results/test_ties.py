@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from dfl_unlearn.reporting.results.comparison_rows import Row, text_table
+from dfl_unlearn.reporting.results.comparison_rows import Row
+from dfl_unlearn.reporting.results.rows_as_text import text_table
 from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR
 

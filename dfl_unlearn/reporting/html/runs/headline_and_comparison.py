@@ -7,17 +7,12 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
-from dfl_unlearn.reporting.results.comparison_rows import (
-    COSTS,
-    Column,
-    Row,
-    details_of,
-    row_legend,
-)
+from dfl_unlearn.reporting.results.comparison_rows import COSTS, Column, Row, details_of
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     comparison_tables,
 )
+from dfl_unlearn.reporting.results.rows_as_text import row_legend
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.run_summary import describe_events
 from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON

@@ -52,6 +52,9 @@ _BUILT_IN = {
     "certified-removal": MethodStyle("#005860", "star-square"),
     "original": MethodStyle("#8888c8", "hexagram"),
     "short-retrain": MethodStyle("#584848", "pentagon", 90),
+    "wu2026": MethodStyle("#003088", "pentagon", 270),
+    "own-models": MethodStyle("#50a070", "star", 90),
+    "lamri2026": MethodStyle("#b05800", "star", 270),
 }
 _SPARE = (
     MethodStyle("#c0a8f8", "triangle-ne"),
@@ -108,7 +111,7 @@ def method_styles(names: Iterable[str]) -> dict[str, MethodStyle]:
 
     A built-in protocol has a fixed style, and any other method one that follows from
     its name, or the next free one if that is taken. Further variants of a method keep
-    its colour and get a free shape. Shapes repeat only beyond 33 names.
+    its colour and get a free shape. Shapes repeat only beyond 36 names.
     """
     ordered = sorted(set(names))
     of_method = _styles_of_methods(sorted(set(map(method_of, ordered))))
