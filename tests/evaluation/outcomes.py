@@ -91,6 +91,7 @@ def outcome_of(data, model, before, after, reference, request, **changes):
         "protocol_name": "newton-fisher",
         "label": "newton-fisher",
         "state": state(after, 21),
+        "require_repeatable": lambda purpose: None,
         "certificate": SimpleNamespace(status="certified", epsilon=1.5, delta=1e-5),
         "personal": {},
         "cost": COST,

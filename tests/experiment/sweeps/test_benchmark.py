@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch import nn
 
+import dfl_unlearn as dfl
 from dfl_unlearn import (
     BenchmarkResult,
     FineTune,
@@ -36,7 +37,7 @@ from dfl_unlearn import (
     tune,
 )
 from dfl_unlearn._core.text_table import escape_latex
-from dfl_unlearn.errors import ConfigError, DflUnlearnError
+from dfl_unlearn.errors import ConfigError, DflUnlearnError, InputFileError
 from dfl_unlearn.experiment import runner
 from dfl_unlearn.experiment.sweeps import run
 from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
@@ -421,3 +422,11 @@ def test_the_command_imports_a_file_and_writes_the_tables(
     assert rows["scale"]["attack-success"] == rows["before"]["attack-success"]
     assert rows["fed-eraser"]["reason"].startswith("not applicable")
     assert "scale & " in (tmp_path / "benchmark/benchmark.tex").read_text()
+
+
+@pytest.mark.parametrize("call", [dfl.load_run, dfl.resume])
+def test_a_study_is_not_taken_for_a_damaged_run(call, tmp_path):
+    data = dfl.PeerData.load("gaussian-classes", peers=3)
+    dfl.benchmark("ring", data, rounds=1, seeds=[0], folder=tmp_path, jobs=1)
+    with pytest.raises(InputFileError, match=r"BenchmarkResult\.of"):
+        call(tmp_path)
