@@ -107,7 +107,7 @@ def test_questions_without_values_are_graded_and_matches_called_verbatim(compari
         seeds=[0],
         config=run.config,
     )
-    for text in map(str, (comparison, table)):
+    for text in (comparison.to_text(), table.to_text()):
         assert "forget ROUGE-L" in text
         assert "verbatim at owner" in text
         assert "facts" not in text
