@@ -129,7 +129,7 @@ def test_an_object_array_is_refused_and_its_code_does_not_run(tmp_path):
     np.save(tmp_path / "a.npy", bombs, allow_pickle=True)
     np.savez(tmp_path / "a.npz", params=bombs)
     for name in ("a.npy", "a.npz"):
-        with pytest.raises(InputFileError, match="plain numbers"):
+        with pytest.raises(UnsafeFormatError, match="plain numbers"):
             read_arrays(tmp_path / name)
     assert not marker.exists()
     np.load(tmp_path / "a.npy", allow_pickle=True)  # the bomb works elsewhere

@@ -566,7 +566,7 @@ DATA = {
     ),
     "objects": (
         {"labels": np.array([{}] * 20, dtype=object)},
-        r"InputFileError: mine\.npz: .*plain numbers",
+        r"UnsafeFormatError: mine\.npz: .*plain numbers",
     ),
     "half floats": (
         {"inputs": np.zeros((20, 4), np.float16)},

@@ -74,38 +74,43 @@ def read_arrays(
 
 def _load(path: Path, where: str, name: str, most: int) -> dict[str, NDArray[Any]]:
     kind, remedy = path.suffix.lower(), "(raise it with max_load_bytes)"
-    with open_regular_file(path, where) as file:
-        size = path.stat().st_size
-        check_size(size, where, max_bytes=most, remedy=remedy)
+    with open_regular_file(path, where, max_bytes=most, remedy=remedy) as file:
         try:
             if kind == ".safetensors":
                 return load_file(path)
             if kind == ".npy":
-                return {name: _read_npy(file, size)}
+                return {name: _read_npy(file, path.stat().st_size, where)}
             with zipfile.ZipFile(file) as archive:
                 members = archive.infolist()
                 size = sum(member.file_size for member in members)
                 check_size(size, f"{where}, unpacked,", max_bytes=most, remedy=remedy)
                 return {
-                    x.filename.removesuffix(".npy"): _read_npy(archive.open(x), size)
+                    x.filename.removesuffix(".npy"): _read_npy(
+                        archive.open(x), size, where
+                    )
                     for x in members
                 }
-        except InputTooLargeError:
+        except (InputTooLargeError, UnsafeFormatError):
             raise
         except Exception as error:  # the three parsers have many kinds of exception
             reason = validate.strip_control_chars(str(error))[:200]
             raise InputFileError(
                 f"{where}: cannot be read as {kind} ({reason}); save it again, with "
-                "plain numbers, and any texts as array.astype(str)"
+                "plain numbers"
             ) from error
 
 
-def _read_npy(file: IO[bytes], size: int) -> NDArray[Any]:
+def _read_npy(file: IO[bytes], size: int, where: str) -> NDArray[Any]:
     """Read one array, unless its header asks for more memory than ``size`` bytes."""
     is_short = npy.read_magic(file) == (1, 0)
     read_header = npy.read_array_header_1_0 if is_short else npy.read_array_header_2_0
     shape, _, dtype = read_header(file)
-    if not dtype.hasobject and math.prod(map(abs, shape)) * dtype.itemsize > size:
+    if dtype.hasobject:
+        raise UnsafeFormatError(
+            f"{where}: holds Python objects, which are stored as executable pickle "
+            "data and never loaded; save plain numbers, and texts as array.astype(str)"
+        )
+    if math.prod(map(abs, shape)) * dtype.itemsize > size:
         raise ValueError(f"too few bytes for the shape {shape}")
     file.seek(0)
     return npy.read_array(file, allow_pickle=False)

@@ -14,16 +14,20 @@ def read_text(path: Path, where: str, *, max_bytes: int, remedy: str) -> str:
 
 def read_bytes(path: Path, where: str, *, max_bytes: int, remedy: str) -> bytes:
     """Return the bytes of a regular file of at most ``max_bytes``."""
-    with open_regular_file(path, where) as file:
-        check_size(path.stat().st_size, where, max_bytes=max_bytes, remedy=remedy)
+    with open_regular_file(path, where, max_bytes=max_bytes, remedy=remedy) as file:
         return file.read()
 
 
-def open_regular_file(path: Path, where: str) -> io.BufferedReader:
-    """Open a file for reading; pipes and devices are refused, as they may not end."""
+def open_regular_file(
+    path: Path, where: str, *, max_bytes: int, remedy: str
+) -> io.BufferedReader:
+    """Open a file of at most ``max_bytes``; no pipe or device, as it may not end."""
     try:
         if path.is_file():
+            check_size(path.stat().st_size, where, max_bytes=max_bytes, remedy=remedy)
             return path.open("rb")
+    except InputTooLargeError:
+        raise
     except OSError as error:
         raise InputFileError(f"{where}: {str(error.strerror).lower()}") from error
     if path.is_dir():
