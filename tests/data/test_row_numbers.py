@@ -26,6 +26,11 @@ def test_row_numbers_are_rejected_and_each_remedy_works():
         assert list(read(features=features).preprocessing.numeric) == features
 
 
+def test_a_measurement_that_rises_by_one_is_a_feature():
+    data = read(TABLE.assign(index=TABLE["index"] + 20.5))
+    assert list(data.preprocessing.numeric) == ["index", "noise"]
+
+
 def test_a_stored_run_keeps_its_row_numbers_and_the_units_of_its_scores(tmp_path):
     file, manifest = tmp_path / "t.csv", tmp_path / "run" / "manifest.json"
     TABLE.assign(ill=100 * NOISE).to_csv(file, index=False)

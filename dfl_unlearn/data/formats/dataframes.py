@@ -406,8 +406,10 @@ def _is_index_column(column: Any) -> bool:
 
 def _reject_row_numbers(frame: Any, features: Sequence[str]) -> None:
     """Reject a feature from which a model could read the labels of a sorted table."""
+    if len(frame) < _FEW:
+        return
     for name in features:
-        if len(frame) >= _FEW and _is_index_column(frame[name]):
+        if _is_index_column(frame[name]) and frame[name].iloc[0] % 1 == 0:
             raise DataError(
                 "features: must be stated if a column only numbers the rows, as "
                 f"{validate.safe_repr(name)} does, got None; list the inputs with "
