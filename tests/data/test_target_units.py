@@ -65,8 +65,9 @@ def test_the_error_follows_the_unit_of_the_target(unit, private):
     )
 
 
-def test_scores_are_those_of_the_predictions_for_raw_rows():
-    table = in_units(1e4)
+@pytest.mark.parametrize("unit", [1e4, 1e-4])
+def test_scores_are_those_of_the_predictions_for_raw_rows(unit):
+    table = in_units(unit)
     train, test = table[:180], table[180:]
     run = dfl.simulate("ring", read(train, test=test), "mlp", rounds=20)
     result = dfl.compare(run, LEAVE, ["fine-tune", "retrain"])
