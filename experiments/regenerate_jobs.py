@@ -359,5 +359,5 @@ JOBS = (
         calls=(("pretrained=true",),),
         unchecked="the steps of its variants cannot be reduced",
     ),
-    job("walks", "table.csv", "convergence=convergence.csv", whole=("caps",)),
+    job("walks", "table.csv", "convergence=convergence.csv"),
 )

@@ -158,10 +158,8 @@ def test_numbers_as_labels(caplog):
         PeerData.from_table(table, "price", peers=2, features=["age"])
     data = PeerData.from_table(table, "price", peers=2, features="age", num_classes=0)
     assert data.store.is_regression
-    assert (
-        float(data.store.labels.min()) + data.preprocessing.statistics["price"][0]
-        == 1000
-    )
+    mean, deviation = data.preprocessing.statistics["price"]
+    assert float(data.store.labels.min()) * deviation + mean == pytest.approx(1000)
     data = PeerData.from_table(table, "age", peers=2, features=["weight"])
     assert data.num_classes == 0
 
@@ -255,8 +253,8 @@ def test_peers_categories_and_named_classes_stay_as_written(tmp_path, names):
     file = written(tmp_path, "Ward,code,y", rows)
     data = PeerData.from_table(file, "y", peer="ward", one_hot="code", classes=names)
     assert set(data.peer_names) == {x for _, x in data.preprocessing.inputs} == {*names}
-    for peer, name in enumerate(data.peer_names):
-        assert set(data.local(peer).labels.tolist()) == {names.index(name)}
+    for name in names:
+        assert set(data.local(name).labels.tolist()) == {names.index(name)}
 
 
 def test_classes_may_still_name_the_labels_0_and_1(tmp_path):

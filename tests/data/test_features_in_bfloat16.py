@@ -65,12 +65,19 @@ def test_the_precisions_share_neither_cache_entries_nor_identity():
     assert torch.equal(features(module()).store.inputs, found[1].store.inputs)
 
 
+def stored_with(features):
+    plain = {"converge": False}  # the default training would load the extractor
+    return to_config(
+        read_experiment({"data": {"features": features}, "training": plain})
+    )
+
+
 def test_the_default_leaves_keys_and_stored_settings_unchanged():
     options = FeatureOptions(use="a/b", pixels=98, batch_size=4)
     key = sha256(b"(1, ('w',), 98, [[], []])").hexdigest()
     assert feature_cache_key(options, "w") == key
     assert options.recipe() == {"use": "a/b", "pixels": 98}
-    stored = to_config(read_experiment({"data": {"features": {"use": "a/b"}}}))
+    stored = stored_with({"use": "a/b"})
     assert stored["data"]["features"] == {
         "use": "a/b",
         "device": "cpu",
@@ -80,7 +87,7 @@ def test_the_default_leaves_keys_and_stored_settings_unchanged():
 
 def test_an_experiment_file_sets_and_stores_the_precision():
     given = {"use": "a/b", "precision": "bfloat16"}
-    stored = to_config(read_experiment({"data": {"features": given}}))
+    stored = stored_with(given)
     assert read_experiment(stored).data.features.recipe() == given
 
 

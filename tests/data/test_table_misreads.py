@@ -171,8 +171,11 @@ def test_an_embedding_is_not_indexed_by_a_standardized_column(index, wrap):
     )
     with pytest.raises(InvalidArgumentError, match=r"'item'.*statistics=\"none\""):
         simulate("complete", purchases(), model, rounds=1)
-    for statistics in ("none", {"price": (30, 5)}):
-        run = simulate("complete", purchases(statistics=statistics), model, rounds=1)
+    # Prices of about 30 are too large for the default learning rate.
+    remedies = ("none", {"learning_rate": 1e-3}), ({"price": (30, 5)}, {})
+    for statistics, settings in remedies:
+        data = purchases(statistics=statistics)
+        run = simulate("complete", data, model, rounds=1, **settings)
         assert run.data.store.inputs[:, 1].max() == 49
 
 

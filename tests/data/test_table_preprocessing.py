@@ -194,15 +194,18 @@ def test_a_run_of_an_earlier_version_stays_unscaled(tmp_path, blank):
         assert given.data.fingerprint() == data.fingerprint()
 
 
+def table_experiment(**options):
+    data = {"use": "table", "file": "t.csv", "label": "ill", **options}
+    return read_experiment({"data": data, "training": {"converge": False}})
+
+
 def test_a_stored_experiment_keeps_its_meaning():
-    data = {"use": "table", "file": "t.csv", "label": "ill"}
-    now = read_experiment({"data": {**data, "statistics": {"age": [50, 10]}}})
+    now = table_experiment(statistics={"age": [50, 10]})
     assert read_experiment(to_config(now)) == now
 
 
 def test_an_experiment_file_chooses_the_input_columns():
-    data = {"use": "table", "file": "t.csv", "label": "ill", "features": ["age"]}
-    experiment = read_experiment({"data": data})
+    experiment = table_experiment(features=["age"])
     assert experiment.data.fields["features"] == ("age",)
     assert read_experiment(to_config(experiment)) == experiment
 

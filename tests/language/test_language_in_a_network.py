@@ -79,6 +79,8 @@ def test_a_run_stored_with_all_texts_as_tests_opens_without_test_scores(tmp_path
     data, model = text_peers()
     stored = replace(data, test=model.rows(range(12)))
     simulate("path", stored, model, rounds=1, folder=tmp_path)
+    manifest = json.loads((place := tmp_path / "manifest.json").read_text())
+    place.write_text(json.dumps(manifest | {"format": 4, "keyed": True}))
     other = peers_of(model, [range(4), range(4, 7), range(8, 10)])
     with pytest.raises(StoreCorruptError, match="fingerprint"):
         load_run(tmp_path, data=other, model=model)

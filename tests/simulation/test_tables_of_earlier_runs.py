@@ -19,7 +19,9 @@ def visits(file, deleted=()):
     """Write and read a table whose first feature is the row's original position."""
     rows = [f"{'aabcd'[k % 5]},{k},{k % 2}\n" for k in range(80) if k not in deleted]
     Path(file).write_text("clinic,x,ill\n" + "".join(rows))
-    return PeerData.from_table(file, "ill", peer="clinic", statistics="none")
+    return PeerData.from_table(
+        file, "ill", peer="clinic", features="x", statistics="none"
+    )
 
 
 @pytest.mark.parametrize("file", ["v.csv", "data/v.csv", "../v.csv"])
