@@ -219,6 +219,7 @@ def test_an_older_folder_knows_its_adaptive_requests(tmp_path):
         run = dfl.commit_outcome(dfl.unlearn(run, request, protocol))
     manifest = json.loads((run.folder / "manifest.json").read_text())
     del manifest["carried_out"][0]["adaptive"]
+    manifest["format"] = 9
     (run.folder / "manifest.json").write_text(json.dumps(manifest))
     assert first_line(dfl.load_run(run.folder, data=DATA)).endswith("conditional)")
 

@@ -129,10 +129,14 @@ def test_a_metric_that_cannot_colour_peers_is_refused(result):
         plot(result, "unlearning", metric="test-mse")
 
 
-def test_a_round_has_the_values_of_a_protocol_that_stops_there(run, result):
-    values, last = metric_by_round(result["fine-tune"], "test-accuracy", {0, 2})
+def test_a_round_has_the_values_of_a_protocol_that_stops_there(run):
+    # The default rates depend on the number of rounds, and the last rate does not.
+    whole, short = (
+        unlearn(run, PEER, FineTune(rounds=t, learning_rate="last")) for t in (4, 2)
+    )
+    values, last = metric_by_round(whole, "test-accuracy", {0, 2})
     assert (list(values), last) == ([0, 2], 4)
-    for t, source in ((0, run), (2, unlearn(run, PEER, FineTune(rounds=2)))):
+    for t, source in ((0, run), (2, short)):
         assert values[t] == pytest.approx(accuracies(source, run.data.test))
 
 

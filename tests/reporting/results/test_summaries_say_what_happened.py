@@ -130,10 +130,9 @@ def test_a_fine_tune_that_loses_accuracy_names_the_rate_that_does_not():
         notes = dfl.unlearn(run, request, protocol).notes
         return [note for note in notes if Note.of(note).kind == "lost-accuracy"]
 
-    assert dfl.FineTune().learning_rate == "restart"
-    (note,) = losses("fine-tune")
+    (note,) = losses(dfl.FineTune(rounds=3, learning_rate=2.0))
     assert 'set learning_rate="last"' in note
-    assert not losses(dfl.FineTune(learning_rate="last"))
+    assert not losses(dfl.FineTune(rounds=3, learning_rate="last"))
 
 
 def test_a_named_attack_is_printed_without_a_reference_and_says_so():
