@@ -1,6 +1,7 @@
 """Tables judge forgetting and accuracy apart, and tuning does not trade one away."""
 
 import math
+import statistics
 from dataclasses import replace
 
 import pytest
@@ -53,12 +54,11 @@ def test_a_benchmark_has_paired_intervals_and_no_verdict_on_clean_samples():
     scores = [t.scores for t in result.blocks[0].trials if t.method == "fine-tune"]
     for column, part in (("signal-left", "gone"), ("accuracy-change", "kept")):
         metric = f"test-accuracy-{part}"
-        pairs = (
-            [one[world][metric] for one in scores] for world in ("after", "reference")
-        )
-        low, high = stats.ttest_rel(*pairs).confidence_interval(0.9)
-        assert frame[column][1] == pytest.approx((high + low) / 2)
-        assert frame[f"{column}-interval"][1] == pytest.approx((high - low) / 2)
+        paired = [one["after"][metric] - one["reference"][metric] for one in scores]
+        radius = stats.t.ppf(0.95, df=2) * statistics.stdev(paired) / 3**0.5
+        assert frame[column][1] == pytest.approx(statistics.mean(paired))
+        assert frame[f"{column}-interval"][1] == pytest.approx(radius)
+    assert radius > 0
     assert "**yes**" in result.to_markdown()
     assert "**no**" not in result.to_markdown()
 
