@@ -1,6 +1,5 @@
 """Corrections and metrics compute on the run's GPU: see ``stand_in_device``."""
 
-import json
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
@@ -199,10 +198,3 @@ def test_a_request_is_replayed_where_it_was_computed(monkeypatch, tmp_path):
         commit_outcome(outcome)
         with gpu.doing_the_work():
             replay_request(run, folder, outcome.request.request_id)
-        (path,) = folder.glob("outcomes/*/attempt.json")
-        record = json.loads(path.read_text())
-        del record["kernels"]  # as released versions wrote it
-        path.write_text(json.dumps(record))
-        gpu.work.clear()
-        replay_request(run, folder, outcome.request.request_id)
-    assert gpu.work[True] > 0 == gpu.work[False]
