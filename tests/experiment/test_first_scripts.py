@@ -109,8 +109,8 @@ def test_no_later_model_is_said_to_be_released_to_a_peer_that_has_left(run):
     later = unlearn(run, leaving, "retrain").as_run().train(3)
     certificate = unlearn(later, ForgetRequest.whole_peer("alp"), "retrain").certificate
     exposure = "\n".join(certificate.exposure)
-    assert "peer 1 left the network earlier, with everything received" in exposure
-    assert "released at round 11 to peers 0, 3;" in exposure
+    assert "peer hub left the network earlier, with everything received" in exposure
+    assert "released at round 11 to peers west, east;" in exposure
 
 
 def test_nor_to_a_peer_that_has_left_through_a_fault(run):
@@ -118,9 +118,9 @@ def test_nor_to_a_peer_that_has_left_through_a_fault(run):
     run = simulate(nx.Graph(EDGES), run.data, "logistic", rounds=8, faults=churn)
     certificate = unlearn(run, ForgetRequest.whole_peer("alp"), "retrain").certificate
     exposure = "\n".join(certificate.exposure)
-    assert "peer:2 sent up to 8 to each of peers 1, 3" in exposure
-    assert "peer 1 left through a fault, with everything received" in exposure
-    assert "released at round 8 to peers 0, 3;" in exposure
+    assert "peer:alp sent up to 8 to each of peers hub, east" in exposure
+    assert "peer hub left through a fault, with everything received" in exposure
+    assert "released at round 8 to peers west, east;" in exposure
 
 
 def test_recovery_says_if_its_test_accuracy_leaves_out_a_class(run, without_class):

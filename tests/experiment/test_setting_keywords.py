@@ -113,7 +113,8 @@ def test_a_study_plans_the_same_case_from_a_keyword(data, keyword, monkeypatch):
         with pytest.raises(PlannedError) as caught:
             study("ring", data, "mlp", **request, **settings)
         (case,) = caught.value.args[0]
-        assert case.experiment.training == by_replace(data, keyword)
+        expected = by_replace(data, keyword)
+        assert case.experiment.training == replace(expected, seed=expected.public_seed)
 
 
 @pytest.mark.parametrize("keyword", [k for k in KEYWORDS if k != "seed"])
@@ -206,7 +207,7 @@ def test_a_run_and_a_study_take_the_same_short_values(
     assert dfl.converging(data, "mlp", rounds=1, **{keyword: short}) == expected
     dfl.benchmark("ring", data, "mlp", rounds=1, folder=tmp_path, **{keyword: short})
     (stored,) = stored_trainings(tmp_path)
-    assert stored == expected
+    assert stored == replace(expected, seed=0)
 
 
 def test_faults_need_no_plan():
@@ -228,7 +229,7 @@ def test_lists_of_values_are_axes_and_extend_a_finished_study(data, tmp_path):
     )
     assert finished.stat().st_mtime_ns == written
     assert stored_trainings(tmp_path) == [
-        dfl.converging(data, "logistic", rounds=rounds, faults=faults)
+        dfl.converging(data, "logistic", rounds=rounds, faults=faults, seed=0)
         for rounds in (2, 3)
         for faults in (None, LOSS)
     ]
@@ -243,7 +244,8 @@ def test_each_trainer_of_an_axis_gets_its_own_defaults(data, tmp_path):
     trainers = [None, dfl.GradientTracking(), dfl.DpGossip(epsilon=4)]
     result = dfl.benchmark("ring", data, trainer=trainers, rounds=2, folder=tmp_path)
     assert stored_trainings(tmp_path) == [
-        dfl.converging(data, "logistic", rounds=2, trainer=one) for one in trainers
+        dfl.converging(data, "logistic", rounds=2, trainer=one, seed=0)
+        for one in trainers
     ]
     assert result.to_frame()["setting"].tolist() == [
         "trainer=default",

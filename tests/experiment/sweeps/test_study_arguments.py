@@ -41,7 +41,7 @@ def test_a_directed_graph_is_trained_as_simulate_trains_it():
     [
         ({}, dfl.PushSum),
         ({"trainer": {"use": "d-sgd"}}, dfl.DSgd),
-        ({"faults": {"weight_policy": "push_sum"}}, dfl.DSgd),
+        ({"faults": {"weight_policy": "push_sum"}}, dfl.PushSum),
     ],
 )
 def test_a_file_that_converges_selects_an_omitted_trainer(given, trainer, tmp_path):

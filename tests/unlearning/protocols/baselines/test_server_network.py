@@ -127,7 +127,7 @@ def test_a_round_is_the_work_and_the_way_up_and_down(run):
 def test_a_peer_that_left_sends_nothing(run):
     outcome = unlearn(run, ForgetRequest.whole_peer(3, departure="leave"), "fine-tune")
     assert outcome.topology.server
-    assert (outcome.cost.messages, outcome.messages.view(3)) == (10 * 2 * 3, [])
+    assert (outcome.cost.messages, outcome.messages.view(3)) == (4 * 2 * 3, [])
 
 
 def test_a_folder_keeps_the_server_and_no_claim_is_made_against_it(run, tmp_path):
