@@ -92,7 +92,8 @@ def test_the_command_lists_who_serves_each_trainer(capsys):
             name for name, why in incompatibility_reasons(config).items() if not why
         ]
         assert listed[case]["served_by"] == served
-        assert {*served, *listed[case]["refused_by"]} == set(unlearners)
+        built_in = set(filter(unlearners.is_built_in, unlearners))
+        assert built_in <= {*served, *listed[case]["refused_by"]} <= set(unlearners)
     list_("trainers", verbose=True)
     assert (
         capsys.readouterr().out.count("supported by: ") == len(TRAINERS) + 1

@@ -13,6 +13,7 @@ from dfl_unlearn import (
     AtPeer,
     DpGossip,
     DSgd,
+    FastRetrain,
     LocalSteps,
     commit_outcome,
     load_run,
@@ -68,7 +69,10 @@ class Request:
         return not self.options and self.kind == "samples"
 
     def outcome(self, run):
-        return unlearn(run, request_on(run, self.kind), self.protocol)
+        protocol = self.protocol
+        if isinstance(protocol, FastRetrain) and run.model.convex and run.model.l2:
+            protocol = replace(protocol, hops=None)  # no token solves such a model
+        return unlearn(run, request_on(run, self.kind), protocol)
 
 
 def alternatives(entry):

@@ -206,7 +206,7 @@ def test_every_plot_is_drawn_or_refused_and_the_report_has_the_pictures(tmp_path
         except MissingNeedError:
             refused.add(name)
     assert refused.isdisjoint({"pictures", "comparison", "unlearning", "topology"})
-    assert list(result.to_frame())[:3] == [
+    assert list(result.to_frame())[2:5] == [
         "forget-drawn",
         "forget-loss",
         "retain-frechet",

@@ -61,6 +61,7 @@ REFUSING = {
     "fed-recovery",
     "pdudt",
     "r2d",
+    "sisa",
 }
 BUILT_IN = sorted(
     {
@@ -137,7 +138,7 @@ def test_a_protocol_prints_the_ledgers_epsilon(name):
     for result in (outcome, outcome.as_run()):
         printed = re.search(r"(?m)^privacy .*?ε = ([\w.]+)", str(result))[1]
         assert float(printed) == round_up(epsilon, 4)
-    assert math.isinf(epsilon) == (name not in KEEPING)
+    assert math.isinf(epsilon) == (name not in (*KEEPING, "original"))
 
 
 @dataclass(frozen=True)

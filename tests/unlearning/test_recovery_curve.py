@@ -157,5 +157,5 @@ def test_a_curve_is_stored_with_the_outcome_and_not_the_certificate(run, tmp_pat
     with pytest.raises(StoreCorruptError, match="recovery curve"):
         load_outcomes(stored)
     del known["recovery"]
-    file.write_text(json.dumps(known))
+    file.write_text(json.dumps(known | {"format": 1}))
     assert load_outcomes(stored)[0].recovery is None

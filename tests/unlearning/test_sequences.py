@@ -14,7 +14,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.errors import PrivacyBudgetExceededError
+from dfl_unlearn.errors import MissingInputError, PrivacyBudgetExceededError
 from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.topology.load_and_save import load_topology
@@ -257,12 +257,11 @@ def mischarged(outcome):
         }
         wrong |= received ^ (named - {"public"})
         # Other owners, and all who see final models, by the public's account.
-        wrong |= {
-            f"peer:{i}"
-            for i in range(outcome.run.topology.n)
-            if i != owner
-            and not outcome.ledger.epsilon(f"peer:{owner}", f"peer:{i}", 1e-5) > 0
-        }
+        for i in set(range(outcome.run.topology.n)) - {owner}:
+            try:
+                assert outcome.ledger.epsilon(f"peer:{owner}", f"peer:{i}", 1e-5) > 0
+            except MissingInputError:
+                wrong.add(f"peer:{i}")
     return wrong
 
 

@@ -365,13 +365,13 @@ def test_the_command_writes_a_benchmark_of_the_choice_on_other_seeds(tmp_path, c
         assert not ended.value.code
         return json.loads(capsys.readouterr().out)
 
-    options = "--request class=3 --protocols fine-tune --trials 3 --rounds 20"
-    space = "--max-cost 0.2 --space fine-tune.rounds=[3,8]"
+    options = "--request class=3 --protocols fine-tune --trials 3 --rounds 40"
+    space = "--max-cost 0.08 --space fine-tune.rounds=[2,3]"
     tuned = run("tune", *options.split(), *space.split())
     (best,) = tuned["best"]
-    assert best.get("rounds") in (None, 3)
+    assert best["rounds"] in (2, 3)
     assert best["tuned_on"]["seeds"] == [0]
-    assert sorted(trial["eligible"] for trial in tuned["trials"]) == [False, True, True]
+    assert [trial["eligible"] for trial in tuned["trials"]] == [False, True, True]
     final = run("benchmark", str(tmp_path / "tune" / "best.toml"))
     assert final["rows"][-1]["runs"] == 3
     assert not any("used for tuning" in note for note in final["notes"])
