@@ -46,8 +46,10 @@ def median_ratios(measure, base, other) -> str:
 
 
 def random_data(peers: int, rows: int, shape: tuple[int, ...], classes: int):
-    x = torch.randn(peers + 1, rows, *shape)
-    y = (x.flatten(2) @ torch.randn(x[0, 0].numel(), classes)).argmax(-1)
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(peers + 1, rows, *shape, generator=generator)
+    teacher = torch.randn(x[0, 0].numel(), classes, generator=generator)
+    y = (x.flatten(2) @ teacher).argmax(-1)
     own = list(zip(x[1:], y[1:], strict=True))
     return dfl.PeerData.from_tensors(own, test=(x[0], y[0]))
 
@@ -117,7 +119,6 @@ if __name__ == "__main__":
     parts = {"size": size, "graphs": graphs, "events": events}
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("parts", nargs="+", choices=parts)
-    torch.manual_seed(0)
     logging.disable(logging.WARNING)  # little is learned in so few rounds
     for part in parser.parse_args().parts:
         parts[part]()
