@@ -1,6 +1,6 @@
 """The requests that protocols with a claim refuse in each setting, and no others."""
 
-LOCAL = {"at-peer.r2d", "at-peer.retrain", "at-peer.sisa"}
+LOCAL = {"at-peer.r2d", "at-peer.retrain"}
 REWIND = {"at-peer.r2d, whole network"}
 NEED_NOISE = {"dp-gossip", "langevin"}
 NEED_CONVEXITY = {*REWIND, "certified-removal"}
@@ -35,6 +35,8 @@ def is_refused(setting, request):
         name += ", whole network"
     if (setting, kind) in _IMPOSSIBLE or name in _OF_ALL_KINDS.get(setting, ()):
         return True
+    if name == "at-peer.sisa":
+        return setting != "one peer"  # it would discard what the other peers taught
     if name in NEED_NOISE:
         return kind == "peer" or setting != "private, contracting"
     if name in LOCAL:

@@ -197,6 +197,4 @@ def test_every_protocol_that_can_certify_has_an_entry():
         and (support_of(entry()).claim == "certified" or name == "at-peer")
     }
     versions = {"wu2026", "own-models"}  # subclasses, which the base's entry audits
-    assert certifying - versions == {name for name in audits if name in unlearners} - {
-        "at-peer"
-    }
+    assert certifying - versions == {name for name in audits if name in unlearners}
