@@ -4,9 +4,10 @@ LOCAL = {"at-peer.r2d", "at-peer.retrain"}
 REWIND = {"at-peer.r2d, whole network"}
 NEED_NOISE = {"dp-gossip", "langevin"}
 NEED_CONVEXITY = {*REWIND, "certified-removal"}
-NEED_RELIABILITY = {*NEED_CONVEXITY, "noisy-fine-tune", "one-shot-newton"}
-NEWTON = {"newton-fisher", "one-shot-newton"}
-NOT_PRIVATE = {*REWIND, "fast-retrain", "short-retrain", "rr-du"}
+OWN_MODELS = {"own-models", "wu2026"}
+NEED_RELIABILITY = {*NEED_CONVEXITY, *OWN_MODELS, "noisy-fine-tune", "one-shot-newton"}
+NEWTON = {*OWN_MODELS, "newton-fisher", "one-shot-newton"}
+NOT_PRIVATE = {*REWIND, "fast-retrain", "short-retrain"}
 
 _OF_ALL_KINDS = {
     "one peer": {*NEWTON, "rr-du"},
@@ -17,12 +18,11 @@ _OF_ALL_KINDS = {
     "lost messages": NEED_RELIABILITY,
     "four faults": NEED_RELIABILITY,
     "table, four faults": NEED_RELIABILITY,
-    "departed owner": {*NEED_RELIABILITY, *LOCAL, "fine-tune", "rr-du"},
+    "departed owner": {*NEED_RELIABILITY, *LOCAL, "fine-tune"},
     "table, unreached peer": {*NEED_RELIABILITY, *LOCAL, "fine-tune"},
     "private, clipped hard": NOT_PRIVATE,
     "private, contracting": NOT_PRIVATE,
-    "random filters": {"rr-du"},  # its residual exceeds the cap
-    "table, default rate": {*NEED_RELIABILITY, "rr-du"},
+    "table, default rate": NEED_RELIABILITY,
     "image generator": {*NEED_RELIABILITY, *LOCAL, *NEWTON, "rr-du"},
 }
 _IMPOSSIBLE = {("one peer", "peer"), ("table, default rate", "class")}
@@ -39,6 +39,4 @@ def is_refused(setting, request):
         return setting != "one peer"  # it would discard what the other peers taught
     if name in NEED_NOISE:
         return kind == "peer" or setting != "private, contracting"
-    if name in LOCAL:
-        return kind == "peer"  # the owner would have nothing left to train on
-    return (setting, name, kind) == ("table, unreached peer", "rr-du", "class")
+    return name in LOCAL and kind == "peer"  # the owner would have nothing to train on
