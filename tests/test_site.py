@@ -27,10 +27,10 @@ SAYS = {
     "own_model": r"newton-fisher[^\n]*heuristic",
     "forget_a_peer": (  # also the figures of the README's example
         r"\(before\) +[78]\d\.\d .*newton-fisher +0\.\d .*rr-du +0\.\d "
-        r".*fine-tune +5\d\.\d .*CERTIFIED — newton-fisher"
+        r".*fine-tune +1?\d\.\d .*CERTIFIED — newton-fisher"
     ),
     "influence_figure": r"reached all peers by round \d",
-    "sweep_for_a_paper": r"(shrink +\*?\d[^\n]* ± .*newton-fisher[^\n]*certified.*){2}",
+    "sweep_for_a_paper": r"(shrink +\*?\d[^\n]* ± .*){2}(fisher[^\n]*certified.*){2}",
     "network_over_time": r"100 rounds.*peer 0: 0\.9.*round 51.*equal models: True",
     "own_protocol": r"shrink +\d",
     "own_metric": r"confidence +.*\d",

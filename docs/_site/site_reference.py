@@ -79,12 +79,16 @@ def write_reference(folder: Path) -> None:
     (folder / "index.rst").write_text(index, "utf-8")
 
 
+def _package_of(name: str) -> str:
+    home = dfl_unlearn._HOMES[name]
+    # The registries of protocols and methods lie below the packages that fill them.
+    return "unlearning" if home.endswith("_core.unlearners") else home.split(".")[1]
+
+
 def _package_page(package: str) -> str:
     is_listed = package in MODULES[package]  # its docstring then follows below
     text = "" if is_listed else f".. automodule:: dfl_unlearn.{package}\n\n"
-    names = [
-        n for n, home in dfl_unlearn._HOMES.items() if home.split(".")[1] == package
-    ]
+    names = [name for name in dfl_unlearn._HOMES if _package_of(name) == package]
     text += "".join(map(_described, names))
     for module in MODULES[package]:
         text += _title(f"dfl_unlearn.{module}", "-")
