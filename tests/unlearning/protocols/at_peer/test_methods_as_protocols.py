@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, replace
+from functools import cache
 
 import pytest
 import torch
@@ -116,34 +117,53 @@ def test_the_notes_of_all_owners_reach_the_outcome_and_the_table(run):
         assert named == (ratios <= alpha).tolist()
 
 
-@pytest.mark.long
-def test_the_names_remove_a_backdoor_from_the_network():
+@pytest.fixture(scope="module")
+def after_unlearning_a_backdoor():
+    """The share of the attack success that a name leaves, and its loss of accuracy."""
     data = PeerData.load("digits", peers=10, partition="dirichlet", alpha=1.0)
     data, asked = backdoored(
         data, peer=3, fraction=0.5, trigger=Trigger(size=2), target=0
     )
     run = simulate("ring", data, "mlp", rounds=200)
     triggered = Trigger(size=2).apply(data.test.inputs[data.test.labels != 0])
+    test = data.test.inputs, data.test.labels
 
     def share(state, inputs, labels):
         scores = torch.stack([run.model.predict(p, inputs) for p in state.params])
         return (scores.argmax(-1) == labels).double().mean()
 
-    half, test = (
-        share(run.state, triggered, 0) / 2,
-        (data.test.inputs, data.test.labels),
-    )
-    control = share(unlearn(run, asked, "fine-tune").state, triggered, 0)
-    assert control > half
+    @cache
+    def result(name):
+        state = unlearn(run, asked, name).state
+        left = share(state, triggered, 0) / share(run.state, triggered, 0)
+        return left, share(run.state, *test) - share(state, *test)
+
+    return result
+
+
+@pytest.mark.long
+def test_the_names_remove_a_backdoor_from_the_network(after_unlearning_a_backdoor):
+    control, _ = after_unlearning_a_backdoor("fine-tune")
+    assert control > 0.5
     for name in (
         *("dual-optim", "manif-smc", "r2d", "salun", "random-label", "scrub"),
-        *("sfron", "neg-grad-plus", "gradient-ascent", "manif-centroid"),
+        *("sfron", "neg-grad-plus", "manif-centroid"),
     ):
-        state = unlearn(run, asked, name).state
-        # Plain ascent relies on the repair, whose rates are small on skewed peers.
-        limit = control - 0.15 if name == "gradient-ascent" else half
-        assert share(state, triggered, 0) < limit, name
-        assert share(state, *test) > share(run.state, *test) - 0.05, name
+        left, lost = after_unlearning_a_backdoor(name)
+        assert left < 0.5, name
+        assert lost < 0.05, name
+    left, lost = after_unlearning_a_backdoor("gradient-ascent")
+    assert left < control - 0.2
+    assert lost < 0.05
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    raises=AssertionError, reason="the repair's rates are too small on skewed peers"
+)
+def test_gradient_ascent_halves_a_backdoor(after_unlearning_a_backdoor):
+    left, _ = after_unlearning_a_backdoor("gradient-ascent")
+    assert left < 0.5
 
 
 def test_defaults_get_network_settings_and_chosen_hyperparameters_stay():
