@@ -1,4 +1,4 @@
-"""A run that recorded a deleted kernel opens, and goes on with the next best one."""
+"""A run that recorded a deleted kernel opens, and continues with the next best one."""
 
 import tarfile
 from pathlib import Path
