@@ -17,7 +17,8 @@ from dfl_unlearn.topology.spectrum import mixing_rounds_from_rate
 Rate = float | Literal["restart", "last"]
 
 _MIXED = 0.05  # the share of the peers' disagreement that is left after the mixing time
-_STRONG_SKEW = 0.4  # about that of a Dirichlet partition with alpha = 0.5
+_SKEWS = 0.5, 0.7  # about those of Dirichlet partitions with alpha = 0.5 and 0.2
+_SHORTEST = 6  # the decay takes at least 1 / _SHORTEST of the rounds
 
 
 def check_learning_rate(rate: Rate, config: SimulationConfig | None = None) -> None:
@@ -42,7 +43,9 @@ def with_learning_rate(
         return _with_per_round_learning_rates(run, [rate] * rounds)
     if rate == "last" or run.config.local.rates == "constant":
         return run
-    rates = _damped_for_consensus(run, retain, _whole_decay(run.config, rounds))
+    mixing = _rounds_for_consensus(run, retain, rounds)
+    last = run.config.local.rate(run.config.rounds - 1, run.config.rounds)
+    rates = _whole_decay(run.config, rounds - mixing) + [last] * mixing
     return _with_per_round_learning_rates(run, rates)
 
 
@@ -66,45 +69,37 @@ def _whole_decay(config: SimulationConfig, rounds: int) -> list[float]:
     ]
 
 
-def _damped_for_consensus(
-    run: TrainedRun, retain: PeerData, rates: Sequence[float]
-) -> list[float]:
-    """Move rates towards training's last one where few rounds of gossip follow them.
+def _rounds_for_consensus(run: TrainedRun, retain: PeerData, rounds: int) -> int:
+    """Return how many of the rounds keep training's last rate, after the decay.
 
-    On non-IID data a step drives the peers apart in proportion to its rate, and gossip
-    takes the graph's mixing time to undo that. A shortened decay lacks that time, so a
-    rate with ``left`` rounds after it keeps only the share (1 - exp(-left / mixing))^2
-    of its excess over the last rate. The mixing time is capped at twice the rounds, so
-    that the first steps still forget on a long ring. It is then shortened by
-    ``_heterogeneity``, since peers with IID data do not drift apart.
+    Large rates drive apart peers that hold few classes each, and gossip takes the
+    graph's mixing time to undo that. Such peers get that time, as far as the rounds
+    allow. The share of it grows linearly between the two ``_SKEWS``. Below them, the
+    drift costs little accuracy, and all rounds serve to forget.
     """
-    rounds, slem = len(rates), run.topology.slem
-    longest = 2 * rounds
-    mixes_in_time = slem**longest <= _MIXED
-    mixing: float = mixing_rounds_from_rate(slem, _MIXED) if mixes_in_time else longest
-    if run.config.private is None:  # which must not read labels without noise
-        mixing *= _heterogeneity(retain)
-    last = run.config.local.rate(run.config.rounds - 1, run.config.rounds)
-    return [
-        last + (rate - last) * math.expm1(-left / mixing) ** 2
-        for rate, left in zip(rates, reversed(range(rounds)), strict=True)
-    ]
+    if run.config.private is not None:  # which must not read labels without noise
+        return 0
+    slem, most = run.topology.slem, rounds - math.ceil(rounds / _SHORTEST)
+    mixes_in_time = slem**most <= _MIXED
+    mixing = mixing_rounds_from_rate(slem, _MIXED) if mixes_in_time else most
+    return round(mixing * float(np.interp(_label_skew(retain), _SKEWS, (0, 1))))
 
 
-def _heterogeneity(data: PeerData) -> float:
-    """Return the label skew, from 0.1 (IID) to 1; it is 1 without classes to compare.
+def _label_skew(data: PeerData) -> float:
+    """Return the label skew, from 0 for IID peers to 1 if each holds a single class.
 
-    The skew is the mean total variation distance between the distribution of a peer's
-    labels and that of all peers.
+    It is the mean total variation distance of a peer's labels from those of all peers,
+    divided by its largest possible value. It is 0 without classes to compare.
     """
     if not data.num_classes or data.label_columns:
-        return 1.0
+        return 0.0
     counts = np.zeros((data.n, data.num_classes))
     np.add.at(counts, (data.owner[data.keep], data.store.labels.numpy()[data.keep]), 1)
     counts = counts[counts.any(axis=1)]
     shares = counts / counts.sum(axis=1, keepdims=True)
-    skew = np.abs(shares - shares.mean(axis=0)).sum(axis=1).mean() / 2
-    return float(np.clip(skew / _STRONG_SKEW, 0.1, 1.0))
+    overall = shares.mean(axis=0)
+    distance = np.abs(shares - overall).sum(axis=1).mean() / 2
+    return float(distance and distance / (1 - overall @ overall))
 
 
 def _with_per_round_learning_rates(

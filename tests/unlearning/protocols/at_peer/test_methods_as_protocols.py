@@ -147,23 +147,11 @@ def test_the_names_remove_a_backdoor_from_the_network(after_unlearning_a_backdoo
     assert control > 0.5
     for name in (
         *("dual-optim", "manif-smc", "r2d", "salun", "random-label", "scrub"),
-        *("sfron", "neg-grad-plus", "manif-centroid"),
+        *("sfron", "neg-grad-plus", "manif-centroid", "gradient-ascent"),
     ):
         left, lost = after_unlearning_a_backdoor(name)
         assert left < 0.5, name
         assert lost < 0.05, name
-    left, lost = after_unlearning_a_backdoor("gradient-ascent")
-    assert left < control - 0.2
-    assert lost < 0.05
-
-
-@pytest.mark.long
-@pytest.mark.xfail(
-    raises=AssertionError, reason="the repair's rates are too small on skewed peers"
-)
-def test_gradient_ascent_halves_a_backdoor(after_unlearning_a_backdoor):
-    left, _ = after_unlearning_a_backdoor("gradient-ascent")
-    assert left < 0.5
 
 
 def test_defaults_get_network_settings_and_chosen_hyperparameters_stay():
