@@ -44,7 +44,6 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor, as_logits
 from dfl_unlearn.evaluation.metrics import SETS, SetName
-from dfl_unlearn.evaluation.peer_sample import MOST_UNSAMPLED, RETAIN_ROWS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.offloading import offloaded
@@ -52,6 +51,7 @@ from dfl_unlearn.models.sequential.batched_prediction import softmax_regression_
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.spread_scores import SpreadScores, spread_scores
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.quick_sample import MOST_UNSAMPLED, RETAIN_ROWS
 from dfl_unlearn.unlearning.summary.summary_scores import held_out_samples
 
 CACHE_BYTES = 2**30

@@ -24,37 +24,23 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.data.scored_backdoor import with_scored_backdoor
-from dfl_unlearn.data.stratified_samples import (
-    evenly_spaced,
-    stratified,
-    triggered_samples,
-)
-from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.data.target_units import error_unit
-from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
 from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.simulation.absent_owners import uncovered_peers
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.simulation.training.loop import samples_per_round
 from dfl_unlearn.simulation.training.pausable_stopwatch import untimed
 from dfl_unlearn.simulation.training.round_observer import (
     observer_of_rounds,
     observing_rounds,
 )
+from dfl_unlearn.unlearning.quick_sample import QuickSample
 
-MOST_PEERS = 16
-"""Maximum number of evaluated peers, evenly spaced."""
-LEAST_SAMPLES = 256
-"""Minimum number of test samples; the other two sets have at most half as many."""
 SHARED_ABOVE = 200_000
 """Above this many parameters in total, the models divide the samples among them."""
 DENSE_ROUNDS = 100
 """Every round up to this one is measured, then every second up to twice it, etc."""
 
-_WITHOUT_CLASSES = 1024  # test samples; errors have heavier tails than accuracies
 _SERIES = ("test_accuracy", "forget_accuracy", "attack_success")
 
 
@@ -133,60 +119,31 @@ class RecoveryCurve:
 
 
 class RecoveryProbe:
-    """The peers and samples on which the curves of a request are measured.
+    """Scores models on the samples of a request's recovery curve."""
 
-    The three sets hold about as many samples as one peer trains on in a round.
-    """
-
-    def __init__(self, run: TrainedRun, request: ResolvedRequest) -> None:
-        """Choose the peers for a resolved request."""
-        departed = uncovered_peers(run, request)
-        members = np.setdiff1d(run.network_after(request).members, departed)
-        self.peers = evenly_spaced(torch.tensor(members), MOST_PEERS)
-        self.forgotten = request.mask(run.data)
-        self._model, self._data = run.model, run.data
-        self._dtype = run.config.torch_dtype
-        trained = samples_per_round(run.data, run.config) // run.data.n
-        self._size = max(LEAST_SAMPLES, trained // 2)
+    def __init__(self, sample: QuickSample) -> None:
+        """Prepare for the models of ``sample.curve_peers``."""
+        self.sample, self.peers = sample, sample.curve_peers
+        self._model, self._data = sample.run.model, sample.run.data
+        self._dtype = sample.run.config.torch_dtype
         self._subsets: dict[int, TensorBatch] = {}
         self._scores = WeakIdKeyDictionary()  # of the test subsets, by models
 
-    @cached_property
-    def retained_tests(self) -> NDArray[np.bool_]:
-        """Mask of the test samples whose class is not unlearned entirely."""
-        vanished, test = self._data.vanished_classes(self.forgotten), self._data.test
-        if not len(vanished):
-            return np.ones(len(test), dtype=np.bool_)
-        return ~np.isin(test.labels.numpy(), vanished)
-
-    @cached_property
+    @property
     def test(self) -> TensorBatch:
-        """Test samples, without those of classes that are unlearned entirely."""
-        if not (self._data.num_classes or self._model.reads_texts):
-            return self._test_subset(_WITHOUT_CLASSES)
-        rows = len(self._data.test)
-        return self._test_subset(rows if rows <= SMALL_TEST_SET else self._size)
+        """The test samples of the curve."""
+        return self._test_subset(self.sample.curve_test_size)
 
     def _test_subset(self, size: int) -> TensorBatch:
-        data, size = self._data, min(size, int(self.retained_tests.sum()))
         if size not in self._subsets:
-            self._subsets[size] = (
-                stratified(data.test, self.retained_tests, size)
-                if data.num_classes
-                else subsample_test_set(data.test, data.n, size)
-            )
+            self._subsets[size] = self.sample.test(size)
         return self._subsets[size]
-
-    @cached_property
-    def _forget(self) -> TensorBatch:
-        return stratified(self._data.store, self.forgotten, self._size // 2)
 
     @cached_property
     def _joined(self) -> tuple[TensorBatch, NDArray[np.int64]]:
         """All samples and their series, so that one pass serves all."""
-        scored = with_scored_backdoor(self._data, self.forgotten)
-        triggered = triggered_samples(scored, self._size // 2)
-        sets = enumerate((self.test, self._forget, triggered))
+        sample, size = self.sample, self.sample.curve_size // 2
+        sets = enumerate((self.test, sample.forget(size), sample.triggered(size)))
         batches = {k: batch for k, batch in sets if batch is not None and len(batch)}
         inputs = [batch.inputs for batch in batches.values()]
         if len({x.dtype for x in inputs}) > 1:
@@ -267,7 +224,8 @@ class RecoveryRecorder:
 
     def __init__(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Prepare for a resolved request."""
-        self._run, self.probe = run, RecoveryProbe(run, request)
+        self._run = run
+        self.probe = RecoveryProbe(QuickSample.before_unlearning(run, request))
         self._points: dict[int, tuple[float, ...]] = {}
         self._latest: PeerState | None = None
         self._done = 0
@@ -280,7 +238,7 @@ class RecoveryRecorder:
         if (
             (model.size, data.keep.shape) != (run.model.size, run.data.keep.shape)
             or state.n != run.data.n
-            or data.keep[self.probe.forgotten].any()
+            or data.keep[self.probe.sample.forgotten].any()
         ):
             return False
         with untimed():

@@ -6,7 +6,7 @@ from unittest import mock
 import networkx as nx
 
 import dfl_unlearn as dfl
-from dfl_unlearn.unlearning import recovery_curve
+from dfl_unlearn.unlearning import quick_sample
 
 # The names are numbers, and none is its peer's index.
 GRAPH = nx.Graph([(11, 12), (12, 13), (13, 14), (14, 15), (15, 12)])
@@ -22,7 +22,7 @@ AXES = {
     2: {"rounds": [4, ROUNDS], "learning_rate": [0.05, 0.4]},
 }
 # A recovery curve ends at the table's score only if it leaves no sample out.
-whole_curves = mock.patch.object(recovery_curve, "LEAST_SAMPLES", 1000)
+whole_curves = mock.patch.object(quick_sample, "CURVE_SAMPLES", 1000)
 
 
 @cache

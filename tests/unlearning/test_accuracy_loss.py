@@ -28,10 +28,9 @@ from dfl_unlearn.cli.output import CommonOptions, print_outcome
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.models.curvature import natural_gradient_refit
-from dfl_unlearn.unlearning import apply, recovery_curve
+from dfl_unlearn.unlearning import apply, quick_sample, recovery_curve
 from dfl_unlearn.unlearning.request_screening import Screening
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
-from dfl_unlearn.unlearning.summary import summary_scores
 
 REQUEST = ForgetRequest.samples(3, range(5))
 SIZES = (60, 75, 90, 105, 70)
@@ -127,7 +126,7 @@ def test_a_loss_above_the_tolerance_gets_one_note(
 
 
 def test_an_owner_is_checked_even_if_the_mean_leaves_it_out(ending_in, monkeypatch):
-    monkeypatch.setattr(recovery_curve, "MOST_PEERS", 2)
+    monkeypatch.setattr(quick_sample, "CURVE_PEERS", 2)
     request = ForgetRequest.whole_peers([1, 4])
     protocol = ending_in(thresholds(0, 0.05, 0, 0, 0.3))
     (note,) = loss_notes(unlearn(on_a_line(400), request, protocol))
@@ -225,7 +224,7 @@ def test_peers_with_local_layers_are_scored_with_them():
 
 
 def test_a_large_summary_uses_one_named_subset(non_iid, monkeypatch):
-    monkeypatch.setattr(summary_scores, "_MOST_WORK", 4 * 200 * non_iid.model.size)
+    monkeypatch.setattr(quick_sample, "MOST_WORK", 4 * 200 * non_iid.model.size)
     outcome = unlearn(non_iid, REQUEST, "newton-fisher", reference=True)
     test = subsample_test_set(non_iid.data.test, 10, 200)
 
@@ -233,7 +232,8 @@ def test_a_large_summary_uses_one_named_subset(non_iid, monkeypatch):
         logits = non_iid.model.predict_all(source.state.params, test.inputs)
         return (logits.argmax(2) == test.labels).double().mean(1)[[0, 2, 5, 7]].mean()
 
-    scores = re.search(r"(\S+), before (\S+), retrained (\S+) \((.*)\)", str(outcome))
+    pattern = r"test accuracy +(\S+), before (\S+), retrained (\S+) \((.*)\)"
+    scores = re.search(pattern, str(outcome))
     expected = [float(accuracy(x)) for x in (outcome, non_iid, outcome.reference)]
     assert [*map(float, scores.groups()[:3])] == pytest.approx(expected, abs=6e-5)
     assert scores[4] == (

@@ -26,7 +26,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.failures.plan import MessageLoss
 from dfl_unlearn.errors import MissingInputError, StoreCorruptError
-from dfl_unlearn.unlearning import recovery_curve
+from dfl_unlearn.unlearning import quick_sample, recovery_curve
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
@@ -55,7 +55,7 @@ def value(outcome, metric, world="after"):
     ],
 )
 def test_each_point_is_the_evaluation_of_that_many_rounds(run, protocol, monkeypatch):
-    monkeypatch.setattr(recovery_curve, "LEAST_SAMPLES", 1000)
+    monkeypatch.setattr(quick_sample, "CURVE_SAMPLES", 1000)
     curve = unlearn(run, PEER, protocol(2)).recovery
     assert curve.rounds.tolist() == [0, 1, 2]
     assert len(curve.by_metric()) == 3
@@ -102,14 +102,17 @@ def test_rounds_under_faults_are_recorded(run):
 
 def test_long_recoveries_and_large_networks_are_subsampled(run, monkeypatch):
     monkeypatch.setattr(recovery_curve, "DENSE_ROUNDS", 2)
-    monkeypatch.setattr(recovery_curve, "MOST_PEERS", 2)
+    monkeypatch.setattr(quick_sample, "CURVE_PEERS", 2)
     curve = unlearn(run, PEER, FineTune(rounds=11)).recovery
     assert (curve.rounds.tolist(), curve.peers) == ([0, 1, 2, 4, 8, 11], 2)
 
 
 def test_large_models_divide_the_samples_among_them(run, monkeypatch):
     monkeypatch.setattr(recovery_curve, "SHARED_ABOVE", 0)
-    probe, params = recovery_curve.RecoveryProbe(run, PEER), run.state.params.clone()
+    probe, params = (
+        recovery_curve.RecoveryRecorder(run, PEER).probe,
+        run.state.params.clone(),
+    )
     params[0] *= -1
     guesses = run.model.predict_all(params, probe.test.inputs).argmax(2).numpy()
     samples = np.arange(len(probe.test))

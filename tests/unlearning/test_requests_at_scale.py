@@ -10,9 +10,9 @@ import torch
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import ResourceError
-from dfl_unlearn.evaluation import peer_sample
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.simulation.training import memory_estimate
+from dfl_unlearn.unlearning import quick_sample
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 
 PEERS, LEAVING = 150, dfl.ForgetRequest.whole_peer(7, departure="leave")
@@ -31,7 +31,7 @@ def run():
 
 @pytest.fixture
 def result(run, monkeypatch):
-    monkeypatch.setattr(peer_sample, "_MOST_WORK", 1)
+    monkeypatch.setattr(quick_sample, "MOST_WORK", 1)
     return dfl.compare(run, LEAVING, ["fine-tune", "retrain"])
 
 

@@ -30,11 +30,8 @@ from dfl_unlearn.simulation.training.convergence_warnings import format_score
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.recovery_curve import (
-    MOST_PEERS,
-    RecoveryProbe,
-    RecoveryRecorder,
-)
+from dfl_unlearn.unlearning.quick_sample import CHECK_SIZES, CURVE_PEERS, FEW_PEERS
+from dfl_unlearn.unlearning.recovery_curve import RecoveryProbe, RecoveryRecorder
 from dfl_unlearn.unlearning.summary.summary_scores import held_out_samples
 
 LOST_ACCURACY = "lost-accuracy"
@@ -44,10 +41,7 @@ _POINTS, _SAMPLES = 0.02, 7  # a large drop in accuracy exceeds both
 _RELATIVE = 0.07  # a large change of any other score
 _NEGLIGIBLE_ERROR = 1e-3  # as a fraction of the targets' variance
 _SINGLE_PEER = 3  # factor on the tolerance, since training makes single peers fluctuate
-_FEW_OWNERS = 4
 _STANDARD_ERRORS = 3
-_SIZES = (1024, 4096, 10_000)  # of the test subsets after the recovery curve's
-_MOST_WORK = 2e9  # parameters * samples, for a subset above the smallest
 _CONSENSUS = 0.1  # the models' spread, as a fraction of that before the request
 
 
@@ -120,7 +114,7 @@ class _LossCheck:
         data = scaled_like(self._outcome.data, trained.data)
         if data is self._outcome.data:
             return self._probe
-        return RecoveryProbe(replace(self._run, data=data), self._outcome.request)
+        return RecoveryProbe(self._probe.sample.on(data))
 
     @cached_property
     def _acts_locally(self) -> bool:
@@ -201,7 +195,7 @@ class _LossCheck:
         """Return the requester and the owners that moved furthest, unless they left."""
         request = self._outcome.request
         owners = [i for i in request.peers if i in self._outcome.members]
-        most = MOST_PEERS if self._acts_locally else _FEW_OWNERS
+        most = CURVE_PEERS if self._acts_locally else FEW_PEERS
 
         def priority(peer: int) -> tuple[bool, float]:
             distance = (self._unlearned[peer] - self._original[peer]).norm()
@@ -226,7 +220,7 @@ class _LossCheck:
         if old.equal(new):
             return {}
         factor = _SINGLE_PEER if each and not self._acts_locally else 1
-        for size in self._sizes:
+        for size in self._probe.sample.check_sizes:
             old_scores = (probe or self._original_probe).test_scores(
                 old, size, each=each
             )
@@ -237,25 +231,17 @@ class _LossCheck:
             standard_error = (old_scores - new_scores).std(axis=1) / math.sqrt(size)
             margin = _STANDARD_ERRORS * standard_error
             harmless = (excess < -margin).all()
-            if harmless or (size >= _SIZES[0] and (excess > margin).any()):
+            if harmless or (size >= CHECK_SIZES[0] and (excess > margin).any()):
                 break
         return {
             k: _Drop(before[k], after[k], size)
             for k in np.flatnonzero(excess > 0).tolist()
         }
 
-    @cached_property
-    def _sizes(self) -> list[int]:
-        """The sizes of the test subsets, ascending."""
-        first = len(self._probe.test)
-        affordable = max(_SIZES[0], int(_MOST_WORK / self._run.model.size))
-        most = min(affordable, int(self._probe.retained_tests.sum()))
-        return sorted({first, *(max(first, min(size, most)) for size in _SIZES)})
-
     def _tolerance(self, scores: NDArray[np.float64]) -> NDArray[np.float64] | float:
         """Return the largest drop from these scores that gets no note."""
         if self._run.score == "accuracy":
-            return max(_POINTS, (_SAMPLES + 0.5) / self._sizes[-1])
+            return max(_POINTS, (_SAMPLES + 0.5) / self._probe.sample.check_sizes[-1])
         least = 0.0
         if self._run.score == "mse":
             variance = target_variance(self._outcome.data, self._probe.test.labels)
@@ -269,7 +255,7 @@ class _LossCheck:
         return f"{which} peers' mean"
 
     def _format(self, drop: _Drop) -> str:
-        run, retained = self._run, self._probe.retained_tests
+        run, retained = self._run, self._probe.sample.retained_tests
         name = "error" if run.score == "mse" else run.score
         classes = "" if retained.all() else " on the retained classes"
         verb = "rose" if run.score in ("mse", "loss") else "fell"

@@ -22,11 +22,7 @@ from dfl_unlearn.data.scored_backdoor import (
     ambiguous_backdoor_note,
     with_scored_backdoor,
 )
-from dfl_unlearn.data.stratified_samples import (
-    evenly_spaced,
-    stratified,
-    triggered_samples,
-)
+from dfl_unlearn.data.stratified_samples import stratified
 from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
@@ -37,7 +33,7 @@ from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.models.image_judge import Judge
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.recovery_curve import MOST_PEERS
+from dfl_unlearn.unlearning.quick_sample import QuickSample
 from dfl_unlearn.unlearning.summary.forgetting_note import (
     DRAWN,
     TITLES,
@@ -47,12 +43,6 @@ from dfl_unlearn.unlearning.summary.forgetting_note import (
 )
 from dfl_unlearn.unlearning.summary.nearest_retained import contradicted_score
 from dfl_unlearn.unlearning.support import optional_method, support_of
-
-_MOST_WORK = 1_000_000_000  # peers * samples * parameters
-_MOST_SAMPLES = 1024
-_LEAST_SAMPLES = 32
-_LEAST_PEERS = 4
-_SAMPLES_BEFORE_PEERS = 256  # further peers are scored only if each gets this many
 
 
 def forgets_poison(data: PeerData, request: ResolvedRequest) -> bool:
@@ -110,39 +100,25 @@ class ForgettingScores:
     """The attack success rate if poison is removed, and else the forget score."""
 
     def __init__(self, outcome: Outcome) -> None:
-        """Choose the metric, the peers and the number of samples."""
-        run = outcome.run
+        """Choose the metric."""
         self._outcome = outcome
-        self._forgotten = outcome.request.mask(run.data)
-        predictions = _MOST_WORK // run.model.size
-        affordable_peers = predictions // _SAMPLES_BEFORE_PEERS
-        most_peers = int(np.clip(affordable_peers, _LEAST_PEERS, MOST_PEERS))
-        members = torch.tensor(outcome.members)
-        self._peers: list[int] = evenly_spaced(members, most_peers).tolist()
-        self._owners = self._largest_owners(most_peers)
-        affordable_samples = predictions // len(self._peers)
-        self._size = int(np.clip(affordable_samples, _LEAST_SAMPLES, _MOST_SAMPLES))
+        self.sample = QuickSample(outcome.run, outcome.request, outcome.members)
+        self._forgotten = self.sample.forgotten
         self._metric = self._choose_metric()
 
-    def _largest_owners(self, count: int) -> list[int]:
-        """Return the remaining peers with the most forgotten samples, in that order."""
-        data = self._outcome.run.data
-        members = self._outcome.members
-        forgotten = np.bincount(data.owner[self._forgotten], minlength=data.n)
-        owners = members[forgotten[members] > 0]
-        order = np.argsort(-forgotten[owners], kind="stable")
-        largest: list[int] = owners[order[:count]].tolist()
-        return largest
+    @cached_property
+    def _peers(self) -> list[int]:
+        peers: list[int] = self.sample.summary_peers.tolist()
+        return peers
 
     def _choose_metric(self) -> str:
         """Return the metric that shows best whether the forget set has an effect."""
         run = self._outcome.run
         if run.model.generates and len(self._classes_gone):
             return DRAWN  # how often a generator still draws a forgotten class
-        if run.score == "accuracy" and forgets_poison(run.data, self._outcome.request):
-            scored = with_scored_backdoor(run.data, self._forgotten)
-            if triggered_samples(scored, 1) is not None:
-                return TRIGGER
+        is_poison = forgets_poison(run.data, self._outcome.request)
+        if run.score == "accuracy" and is_poison and self.sample.triggered(1):
+            return TRIGGER
         return f"forget-{run.score}"
 
     @cached_property
@@ -214,7 +190,7 @@ class ForgettingScores:
 
     def _retraining_has_clear_effect(self) -> bool:
         """Return whether retraining changes the score, on average or at an owner."""
-        groups = [self._peers, *([owner] for owner in self._owners)]
+        groups = [self._peers, *([owner] for owner in self.sample.largest_owners)]
         return any(
             self._clearly_changed(means["before"], means["reference"])
             for means in map(self._judged, groups)
@@ -230,7 +206,7 @@ class ForgettingScores:
         if self._metric == DRAWN:  # it is measured on generated images
             return f" (on {peers} peers)" if omits_peers else ""
         samples = len(self._samples(self._outcome.run.data))
-        may_omit_samples = samples == self._size
+        may_omit_samples = samples == self.sample.summary_forget_size
         if omits_peers or may_omit_samples:
             return f" (on {samples:,} samples and {peers} peers)"
         return ""
@@ -252,7 +228,9 @@ class ForgettingScores:
         """The owners, first the one that remembers most: by high score or low error."""
         is_error = self._metric in ("forget-mse", "forget-loss")
         after = self._scores["after"].tolist()
-        return sorted(self._owners, key=after.__getitem__, reverse=not is_error)
+        return sorted(
+            self.sample.largest_owners, key=after.__getitem__, reverse=not is_error
+        )
 
     def _means(self, peers: list[int]) -> dict[str, float]:
         return {world: float(x[peers].mean()) for world, x in self._scores.items()}
@@ -310,15 +288,14 @@ class ForgettingScores:
             return math.nan  # the retain set may teach the backdoor too
         # A trigger without effect leaves the ordinary errors towards the target.
         others = data.test.labels.numpy() != data.backdoor.target
-        clean = stratified(data.test, others, self._size)
+        clean = stratified(data.test, others, self.sample.summary_forget_size)
         targets = torch.full_like(clean.labels, data.backdoor.target)
         return self._score(run, TensorBatch(clean.inputs, targets))
 
     def _samples(self, data: PeerData) -> TensorBatch:
-        if self._metric != TRIGGER:
-            return stratified(data.store, self._forgotten, self._size)
-        samples = triggered_samples(
-            with_scored_backdoor(data, self._forgotten), self._size
+        sample, size = self.sample.on(data), self.sample.summary_forget_size
+        samples = (
+            sample.triggered(size) if self._metric == TRIGGER else sample.forget(size)
         )
         assert samples is not None
         return samples
@@ -331,7 +308,7 @@ class ForgettingScores:
         if samples is None:
             samples = self._samples(scaled_like(run.data, source.data))
         params = personalized_params(source.state.params, source.personal)
-        peers = sorted({*self._peers, *self._owners})
+        peers = sorted({*self._peers, *self.sample.largest_owners})
         by_peer = np.full(run.data.n, math.nan)
         if self._metric == DRAWN:
             assert isinstance(run.model, ImageGenerator)

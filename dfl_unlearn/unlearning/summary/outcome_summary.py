@@ -68,8 +68,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
             waiting = [format_peer(run.topology.labels, i) for i in outcome.pending]
             facts["status"] += f": uncorrected peers are {first_few(waiting)}"
     forgetting = ForgettingScores(outcome)
-    facts |= forgetting.line() | retained_texts_line(outcome)
-    if score := format_test_scores(outcome):
+    facts |= forgetting.line() | retained_texts_line(outcome, forgetting.sample)
+    if score := format_test_scores(outcome, forgetting.sample):
         facts[printed_score_name(run)] = score
     for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
         if cost is not None:
