@@ -12,7 +12,9 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 from dfl_unlearn.graph.verify import Evidence, VerificationReport
-from dfl_unlearn.reporting.plots._style import (
+from dfl_unlearn.reporting.plots._style import WIDTH, log_axis
+from dfl_unlearn.reporting.plots.paper.figure import Rows, keep_rows
+from dfl_unlearn.reporting.scales.colours import (
     BLUE,
     GREY,
     INFLUENCE,
@@ -20,11 +22,8 @@ from dfl_unlearn.reporting.plots._style import (
     ORANGE,
     PALE,
     RED,
-    WIDTH,
-    log_axis,
-    percent,
 )
-from dfl_unlearn.reporting.plots.paper.figure import Rows, keep_rows
+from dfl_unlearn.reporting.scales.ticks import percent
 
 _MOST_NODES = 60
 _MOST_ANCHORS = 4

@@ -3,7 +3,7 @@
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from dfl_unlearn.reporting.plots._style import INK, log_axis, peer_label, percent
+from dfl_unlearn.reporting.plots._style import log_axis, peer_label
 from dfl_unlearn.reporting.plots.influence import (
     EVEN,
     SHORT_NAME,
@@ -35,6 +35,8 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     series_rows,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import INK
+from dfl_unlearn.reporting.scales.ticks import percent
 
 _MOST_DOTS = 40
 

@@ -10,13 +10,7 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import (
-    GREY,
-    TWO_COLUMNS,
-    log_axis,
-    percent,
-    percent_axis,
-)
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, log_axis, percent_axis
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -46,6 +40,8 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.scales.colours import GREY
+from dfl_unlearn.reporting.scales.ticks import percent
 
 _LINEAR = 0.01  # the axis of a gap is linear below this, and logarithmic above
 _UNTOUCHED: dict[str, Any] = {"color": GREY, "linestyle": (0, (1, 1.8)), "lw": 1.4}

@@ -15,16 +15,9 @@ from dfl_unlearn._core.peer_names import peer_numbers
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.reporting.plots._style import (
-    BLUE,
-    GREY,
-    INFLUENCE,
-    INK,
-    NO_VALUE,
-    ORANGE,
     escape_label,
     log_axis,
     peer_label,
-    percent,
     percent_axis,
     separate_labels,
 )
@@ -45,12 +38,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.topology import (
-    NOT_JOINED,
-    SHARE,
-    log_influence_colour_scale,
-    set_influence_ticks,
-)
+from dfl_unlearn.reporting.plots.topology import NOT_JOINED, SHARE, set_influence_ticks
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
 from dfl_unlearn.reporting.results.figure_data.influence import (
     SCHEDULE_NOTE,
@@ -70,6 +58,16 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
 from dfl_unlearn.reporting.results.figure_data.unlearning import unlearning_panels
 from dfl_unlearn.reporting.results.figure_data.user_selection import chosen_peer
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import (
+    BLUE,
+    GREY,
+    INFLUENCE,
+    INK,
+    NO_VALUE,
+    ORANGE,
+    influence_norm,
+)
+from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
@@ -212,7 +210,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
         np.arange(len(order) + 1),
         np.ma.masked_invalid(shares),
         cmap=INFLUENCE,
-        norm=log_influence_colour_scale(n),
+        norm=influence_norm(n),
         rasterized=True,
     )
     key = "fraction of the influence\nwhite: not reached"

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
-from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, percent
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
@@ -34,6 +34,8 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
     CourseOfInfluence,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import GREY, INK
+from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.tracing.reach_time_summary import describe_joins
 
 _MOST_TICKS = 6

@@ -10,7 +10,6 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
 from dfl_unlearn._core.progress import counted
-from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, INK
 from dfl_unlearn.reporting.plots.influence_course import draw_course, format_share
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_coloured_topology,
@@ -29,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
     Moment,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import GREY, INFLUENCE, INK
 
 # All lengths are in inches.
 _WIDTH = 8.4

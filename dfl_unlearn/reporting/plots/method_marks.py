@@ -15,12 +15,12 @@ from dfl_unlearn.accounting.guarantee_statement import (
     GuaranteeStatement,
     strongest_first,
 )
-from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     fill_opacity,
 )
+from dfl_unlearn.reporting.scales.colours import GREY
 
 NO_GUARANTEE = (0, (3, 1.5))
 """Dashes of a line through results without a guarantee."""

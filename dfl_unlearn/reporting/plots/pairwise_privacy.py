@@ -6,13 +6,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.reporting.plots._style import (
-    BLUE,
-    GREY,
-    ORANGE,
-    peer_label,
-    percent_axis,
-)
+from dfl_unlearn.reporting.plots._style import peer_label, percent_axis
 from dfl_unlearn.reporting.plots.influence import hops_from
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
@@ -29,6 +23,7 @@ from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     privacy_by_peer,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import BLUE, GREY, ORANGE
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers
 from dfl_unlearn.tracing.pairwise_privacy import worst_by_hops
 from dfl_unlearn.tracing.reach_time_summary import MEASURED

@@ -9,13 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core.peer_names import peer_labels
-from dfl_unlearn.reporting.plots._style import (
-    GREY,
-    INK,
-    TWO_COLUMNS,
-    escape_label,
-    peer_label,
-)
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, escape_label, peer_label
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_coloured_topology,
     node_positions,
@@ -33,6 +27,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.peer_ranking import PeerRanking
 

@@ -19,7 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.data.request_description import describe_with_size
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
@@ -50,6 +50,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.unlearning.cost import COST_COLUMNS
 
 _REFERENCE_FILL = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}

@@ -11,7 +11,6 @@ from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import GREY, INK
 from dfl_unlearn.reporting.plots.method_marks import guarantees_by_label, method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -32,6 +31,7 @@ from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
     retraining_gaps,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import GREY, INK
 
 _HEIGHT = 0.58
 

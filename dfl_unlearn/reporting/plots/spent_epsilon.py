@@ -14,7 +14,6 @@ from numpy.typing import ArrayLike
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError, RefusedError, UnsupportedRequestError
-from dfl_unlearn.reporting.plots._style import CURVES, GREY, PALE
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
@@ -42,6 +41,7 @@ from dfl_unlearn.reporting.results.figure_data.spent_epsilon import (
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_notes import join_names
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY, PALE
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _APART = 0.3  # from the numbers of an epsilon axis to its two rows, relative to them

@@ -10,7 +10,6 @@ import numpy as np
 from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
-from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from numpy.typing import NDArray
@@ -18,7 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, peer_label, percent
+from dfl_unlearn.reporting.plots._style import peer_label
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_topology_with_influence,
     node_positions,
@@ -47,6 +46,12 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     influence_scale_floor,
     network_note,
     whole_peer_note,
+)
+from dfl_unlearn.reporting.scales.colours import (
+    GREY,
+    INFLUENCE,
+    influence_norm,
+    influence_ticks,
 )
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
@@ -114,7 +119,7 @@ def draw_topologies(
     rows = len(views) if by_row else -(-len(shown) // columns)
     columns = -(-len(shown) // rows)
     places = {n: node_positions(v.topology, traces[n].source) for n, v in views.items()}
-    norm = log_influence_colour_scale(network.n)
+    norm = influence_norm(network.n)
     shares = {name: trace.shares() for name, trace in traces.items()}
     spread = {name: trace.effective_spread() for name, trace in traces.items()}
     wide = width / columns - 2 * MARGIN
@@ -319,33 +324,27 @@ def influence_colorbar(
     figure: Figure, axes: Axes, network: Topology, key: str, *, uniform: bool = True
 ) -> None:
     """Draw the horizontal influence colour bar with a caption below."""
-    scale = ScalarMappable(norm=log_influence_colour_scale(network.n), cmap=INFLUENCE)
+    scale = ScalarMappable(norm=influence_norm(network.n), cmap=INFLUENCE)
     figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
     set_influence_ticks(axes, len(network.members), which="x", uniform=uniform)
     axes.set_xlabel(key, fontsize=small_font_size())
-
-
-def log_influence_colour_scale(n: int) -> LogNorm:
-    """Return the logarithmic colour scale for fractions among ``n`` peers."""
-    return LogNorm(vmin=influence_scale_floor(n), vmax=1.0)
 
 
 def set_influence_ticks(
     axes: Axes, n: int, which: str, *, uniform: bool = True
 ) -> None:
     """Tick powers of ten, and 1/N if ``uniform``, on a colour bar's x or y axis."""
-    low = influence_scale_floor(n)
-    ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
-    # 1/N is labelled, so drop ticks close enough to overlap it.
-    near = 0.45
+    apart = 0.45
     if which == "x":
-        inches = axes.bbox.width / axes.figure.dpi
-        near = -np.log10(low) * scale_length_to_font(0.72) / inches
-    ticks = [t for t in ticks if abs(np.log10(t * n)) > near or not uniform]
-    even = "uniform: " if which == "x" else "uniform:\n"
-    texts = [percent(t) for t in ticks] + [even + percent(1 / n)] * uniform
+        decades, inches = (
+            -np.log10(influence_scale_floor(n)),
+            axes.bbox.width / axes.figure.dpi,
+        )
+        apart = decades * scale_length_to_font(0.72) / inches
+    ticks = influence_ticks(n, apart if uniform else None)
     axis = axes.xaxis if which == "x" else axes.yaxis
-    axis.set_ticks(ticks + [1 / n] * uniform, texts)
+    texts = [x if which == "x" else x.replace(": ", ":\n") for x in ticks.values()]
+    axis.set_ticks(list(ticks), texts)
     axis.set_ticks([], minor=True)
     axis.set_tick_params(labelsize=small_font_size())
 

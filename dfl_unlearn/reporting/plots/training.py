@@ -12,14 +12,7 @@ from matplotlib.lines import Line2D
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
-from dfl_unlearn.reporting.plots._style import (
-    CURVES,
-    GREY,
-    INK,
-    SHAPES,
-    log_axis,
-    percent_axis,
-)
+from dfl_unlearn.reporting.plots._style import SHAPES, log_axis, percent_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -57,6 +50,7 @@ from dfl_unlearn.reporting.results.figure_data.training import (
     score_vs_rounds_curves,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 

@@ -10,7 +10,6 @@ from dfl_unlearn.reporting.html.runs.influence_charts import (
     hop_curves,
     log_percent_axis,
 )
-from dfl_unlearn.reporting.plots._style import percent
 from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
     ForgetLosses,
     forget_losses_during_gossip,
@@ -18,6 +17,7 @@ from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import horizontal_line
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.ticks import percent
 
 
 def dilution_section(view: ResultsView) -> Html:

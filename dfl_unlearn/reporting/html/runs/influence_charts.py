@@ -32,7 +32,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     log_colour_levels,
     share_decoding_params,
 )
-from dfl_unlearn.reporting.plots._style import INFLUENCE, NO_VALUE, percent
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Integers,
     Series,
@@ -49,6 +48,8 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     network_note,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE
+from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _FRONTS = (("var(--orange)", "circle"), ("var(--link)", "square"))

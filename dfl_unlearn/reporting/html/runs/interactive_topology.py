@@ -12,7 +12,6 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import peer_labels
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
-from dfl_unlearn.reporting.plots._style import INFLUENCE, NO_VALUE, percent
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_count,
     edge_segments,
@@ -30,6 +29,8 @@ from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
     first_arrival_rounds,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE
+from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 MOST_FRAMES = 120

@@ -11,17 +11,14 @@ from scipy.spatial import KDTree
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import INK
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_count,
     edge_segments,
-    is_dark,
     node_positions,
 )
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
 from dfl_unlearn.reporting.plots.topology import fits_small_panels
-from dfl_unlearn.reporting.plots.unlearning import MetricScale
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
@@ -29,6 +26,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
     unlearning_panels,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.colours import INK, MetricScale, is_dark
 
 _TITLE = "Forgetting at each peer"
 _TWIN = (

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from scipy.spatial import KDTree
 
 from dfl_unlearn._core.peer_names import peer_labels, peer_numbers
-from dfl_unlearn.reporting.plots._style import INFLUENCE, INK, NO_VALUE
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import has_glyphs
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
@@ -24,6 +23,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_width,
     wrap_label,
 )
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK, NO_VALUE, is_dark
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import node_position
 
@@ -235,11 +235,6 @@ def draw_topology_with_influence(
     )
 
 
-def is_dark(colour: NDArray[np.float64]) -> bool:
-    """Return whether text on an RGBA colour must be white, by its luma."""
-    return bool(colour[:3] @ (0.299, 0.587, 0.114) < 0.54)
-
-
 def draw_coloured_topology(
     axes: Axes,
     network: Topology,
@@ -259,7 +254,7 @@ def draw_coloured_topology(
     highest ``priority`` is on top, by default the darkest.
     """
     n, half = network.n, 36 * np.array(inches)
-    numbers, labels = _inner_and_outer_texts(network.labels)
+    numbers, labels = inner_and_outer_texts(network.labels)
     largest = scale_length_to_font(19 if named else 14)
     dot = float(np.clip(np.sqrt(1.1 * half.prod() / n), 2, largest))
     for_names = min(1.6 * small_font_size(), 0.12 * half.min()) if any(labels) else 0
@@ -323,7 +318,7 @@ def draw_coloured_topology(
             )
 
 
-def _inner_and_outer_texts(labels: Sequence[str]) -> tuple[list[str], list[str]]:
+def inner_and_outer_texts(labels: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the number within each node, and the name beside it; either may be ""."""
     numbers, names = peer_numbers(labels), peer_labels(labels)
     if len(labels) <= _LABELLED and max(map(len, numbers)) > _MOST_DIGITS:

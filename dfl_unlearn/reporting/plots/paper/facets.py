@@ -8,7 +8,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.plots.paper.figure import (
     panel_grid,
     requested_size_and_font,
@@ -20,6 +19,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_label,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_data import MOST_PANELS
+from dfl_unlearn.reporting.scales.colours import GREY
 
 
 def setting_panels(

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DependencyError
-from dfl_unlearn.reporting.plots._style import INFLUENCE, INK
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK
 
 _TICK = 20  # milliseconds per MP4 frame; an image is repeated to fill its duration
 _MOST_ACCENTS = 16

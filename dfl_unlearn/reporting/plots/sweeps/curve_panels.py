@@ -18,7 +18,7 @@ from matplotlib.patches import Patch
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import COLUMN, CURVES, GREY, INK, TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import (
     NO_GUARANTEE,
     method_bar,
@@ -59,6 +59,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 
 _OVERLAID = (
     ("circle", "-"),

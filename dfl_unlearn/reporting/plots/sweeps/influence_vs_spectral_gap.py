@@ -7,15 +7,7 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import (
-    COLUMN,
-    CURVES,
-    GREY,
-    INK,
-    SHAPES,
-    TWO_COLUMNS,
-    log_axis,
-)
+from dfl_unlearn.reporting.plots._style import COLUMN, SHAPES, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.method_marks import spread_key
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -45,6 +37,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, mixed_modes_note
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 
 _PALETTE = (*CURVES, "#8c6d31", "#7f3c8d", INK)
 _FILLS = ("full", "none", "left", "right", "top", "bottom")

@@ -13,7 +13,7 @@ from matplotlib.markers import CARETRIGHTBASE
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.method_marks import (
     guarantee_keys,
     method_marker,
@@ -57,6 +57,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mode_words
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.cost import TIME
 

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import COLUMN, INFLUENCE, INK, TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_caption,
@@ -53,6 +53,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
 

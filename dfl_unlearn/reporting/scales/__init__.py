@@ -1,0 +1,1 @@
+"""Ticks, number formats, colours and line widths, for figures and reports alike."""
