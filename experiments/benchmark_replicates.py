@@ -34,16 +34,16 @@ from dfl_unlearn.errors import DflUnlearnError, NumericalError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
 from dfl_unlearn.experiment.run_unlearning import planned
+from dfl_unlearn.reporting.results.best_values import (
+    NOISE_FLOOR,
+    NOISE_FLOOR_PROTOCOL,
+    with_ties,
+)
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.matching_retraining import (
     KEPT,
     match_of,
     signal_metric,
-)
-from dfl_unlearn.reporting.results.seed_summaries import Cell
-from dfl_unlearn.reporting.results.ties import (
-    NOISE_FLOOR,
-    NOISE_FLOOR_PROTOCOL,
-    with_ties,
 )
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol

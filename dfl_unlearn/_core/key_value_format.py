@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn._core.row_names import row_names
 from dfl_unlearn._core.settings_serialization import field_default
 
 _PLAIN = re.compile(r"[A-Za-z_][\w./:-]*")  # needs no quotes
@@ -53,11 +54,8 @@ def distinguishing_settings(lines: Iterable[str]) -> dict[str, str]:
     """
     known = {line: _parse_line(line) for line in dict.fromkeys(lines)}
     keys = dict.fromkeys(key for words in known.values() for key in words)
-    differing = [k for k in keys if len({words.get(k) for words in known.values()}) > 1]
-    return {
-        line: " ".join(f"{key}={words.get(key, DEFAULT)}" for key in differing)
-        for line, words in known.items()
-    }
+    rows = [("", dict.fromkeys(keys, DEFAULT) | words) for words in known.values()]
+    return dict(zip(known, row_names(rows), strict=True))
 
 
 def distinguishing_settings_by_group(

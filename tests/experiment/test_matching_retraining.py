@@ -99,8 +99,11 @@ def tuned():
 @pytest.mark.long
 def test_a_budget_limits_each_named_cost(tuned):
     frame = tuned.to_frame()
-    assert frame["bytes"][:2].tolist() == pytest.approx([1 / 3, 1 / 4])
-    assert frame["eligible"].tolist() == (frame["simulated-time"] <= 0.2500001).tolist()
+    assert frame["cost-relative-bytes"][:2].tolist() == pytest.approx([1 / 3, 1 / 4])
+    assert (
+        frame["eligible"].tolist()
+        == (frame["cost-relative-time"] <= 0.2500001).tolist()
+    )
     assert not frame["eligible"][0]
     assert replace(tuned, max_cost=10).to_frame()["eligible"][0]
     assert f"{100 * frame['validation-accuracy'][0]:.1f}" in str(tuned)

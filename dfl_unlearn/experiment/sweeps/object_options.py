@@ -18,7 +18,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.objects_to_config import NUMBERED, display_name
 from dfl_unlearn.registry import Registry
-from dfl_unlearn.reporting.results.setting_labels import flatten_settings
+from dfl_unlearn.reporting.results.dotted_settings import flatten_settings
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.protocol_registration import numbered
 

@@ -1,22 +1,22 @@
-"""The trials of ``tune``, averaged over settings and seeds, and which are eligible."""
+"""The trials of ``tune`` over all settings and seeds, and which are eligible."""
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from statistics import fmean
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.metrics import Direction
+from dfl_unlearn.evaluation.metrics import WORLDS, Direction
 from dfl_unlearn.experiment.sweeps.benchmark import PROTOCOL
 from dfl_unlearn.experiment.sweeps.objects_to_config import protocol_table
 from dfl_unlearn.experiment.sweeps.search_design import Candidate
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import StoredTrial
+from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.matching_retraining import (
     ACCURACY_MARGIN,
@@ -25,15 +25,15 @@ from dfl_unlearn.reporting.results.matching_retraining import (
     excess,
     signal_metric,
 )
-from dfl_unlearn.reporting.results.merged_trials import method_row, reference_row
-from dfl_unlearn.reporting.results.seed_summaries import NO_VALUE
+from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
-from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.cost import COST_COLUMNS, Cost
 from dfl_unlearn.unlearning.protocol_json import protocol_or_stored
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 _Setting = tuple[object, ...]
 """Seed, request, and the value on each other axis."""
+_OBJECTIVE, _LEFT = "tuning objective", "signal left"  # no metric has such a name
 MaxCost = float | Mapping[str, float] | None
 COST_FIELDS = {
     "gradients": "gradient_evaluations",
@@ -59,7 +59,7 @@ class TuningTrial:
         values: The values from the search space; empty for the first trial.
         reason: Why a result is missing in some setting, or "".
         settings: The settings in which it has a result.
-        scores: The mean of each metric.
+        scores: The mean of each metric and cost.
         objective: The mean objective; with ``retrained``, its mean distance.
         untouched: The same for the models before the request; NaN if it has none.
         cost: Its gradients as a fraction of retraining's, in the costliest setting.
@@ -161,14 +161,16 @@ class TrialReader:
             return TuningTrial(**given, reason=reason)
         if self._stated:
             given["protocol"] = protocol_or_stored(done[0].record["protocol"])
-        row = method_row(done)
+        rows = {row.world: row for row in merge_trials(list(map(self._scored, done)))}
+        row, before = rows["after"], rows["before"]
+        costs = (name for name in COST_COLUMNS if name in row.cells)
         return TuningTrial(
             **given,
             reason=reason,
             settings=frozenset(map(_setting_of, done)),
-            scores={name: _mean_of_all(row, name) for name in self._metrics},
-            objective=fmean(self._objective(trial, "after") for trial in done),
-            untouched=fmean(self._objective(trial, "before") for trial in done),
+            scores={name: _mean_of_all(row, name) for name in (*self._metrics, *costs)},
+            objective=_mean_of_all(row, _OBJECTIVE),
+            untouched=_mean_of_all(before, _OBJECTIVE),
             cost=max(self._relative(trial, "cost") for trial in done),
             preparation=max(self._relative(trial, "preparation") for trial in done),
             guarantee=row.statement,
@@ -177,12 +179,21 @@ class TrialReader:
             bytes=max(self._relative(trial, "cost", "bytes") for trial in done),
             time=max(self._relative(trial, "cost", "time") for trial in done),
             accuracy=_mean_of_all(row, KEPT),
-            left=_mean_left(done),
-            untouched_accuracy=_mean_of_all(reference_row(done, "before")[0], KEPT),
+            left=row.scores[_LEFT],
+            untouched_accuracy=_mean_of_all(before, KEPT),
         )
 
     def _of(self, protocol: UnlearningProtocol) -> list[StoredTrial]:
         return self._trials[to_json("protocol", protocol_table(protocol))]
+
+    def _scored(self, trial: StoredTrial) -> StoredTrial:
+        """Add the quantities that a candidate's row averages to a trial's scores."""
+        scores = {world: dict(trial.scores.get(world, {})) for world in WORLDS}
+        for world in ("before", "after"):
+            scores[world][_OBJECTIVE] = self._objective(trial, world)
+        scores["after"][_LEFT] = _left(trial)
+        run = repr(_setting_of(trial))  # each setting has its own original models
+        return replace(trial, method="candidate", request_id=run, scores=scores)
 
     def _objective(self, trial: StoredTrial, world: str) -> float:
         value, retrained = (
@@ -235,16 +246,13 @@ def _mean_of_all(row: Row, metric: str) -> float:
     return cell.mean if cell.count == row.runs else math.nan
 
 
-def _mean_left(trials: Sequence[StoredTrial]) -> float:
-    """Return ``TuningTrial.left``, over the settings in which it is known."""
-    known = []
-    for trial in trials:
-        if trial.attempt and trial.attempt.claim == "exact":
-            known.append(0.0)
-        elif signal := signal_metric([trial.scores]):
-            # A score below retraining's shows damage, not better forgetting.
-            known.append(max(excess(trial.scores, signal), 0.0))
-    return fmean(known) if known else math.nan
+def _left(trial: StoredTrial) -> float:
+    """Return ``TuningTrial.left`` in one setting; NaN if it is not known."""
+    if trial.attempt and trial.attempt.claim == "exact":
+        return 0.0
+    signal = signal_metric([trial.scores])
+    # A score below retraining's shows damage, not better forgetting.
+    return max(excess(trial.scores, signal), 0.0) if signal else math.nan
 
 
 def _setting_of(trial: StoredTrial) -> _Setting:

@@ -15,6 +15,7 @@ from typing import Any
 import dfl_unlearn
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.html.document import chart, document, read_asset
@@ -50,7 +51,6 @@ from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
 from dfl_unlearn.reporting.results.sweep_cases import without_ids
-from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import SweepView, shown
 
 MOST_BYTES = 3_000_000

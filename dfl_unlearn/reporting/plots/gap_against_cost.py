@@ -142,7 +142,7 @@ def _frame_rows(panels: Sequence[CostPanel]) -> Rows:
                 yield {
                     "setting": panel.title,
                     "method": name,
-                    "cost": cost,
+                    "cost-relative-gradients": cost,
                     panel.column.metric: value,
                     "claim": claim,
                 }

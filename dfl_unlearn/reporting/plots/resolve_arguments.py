@@ -13,6 +13,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
@@ -34,7 +35,6 @@ from dfl_unlearn.reporting.results.figure_data.user_selection import (
 )
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.simulation.trained_run import TrainedRun

@@ -66,7 +66,7 @@ def measured_trials(
         modes = (row.get(INFLUENCE_MODE, "") for row in tables[k].rows)
         against_twin = network_scores(tables[k], controls.AGAINST_TWIN)["after"]
         is_poisoned = forgets_poison(view.run.data, request)
-        trial = Trial(
+        yield Trial(
             method=name,
             seed=view.run.config.public_seed,
             request_id=request.request_id,
@@ -74,6 +74,7 @@ def measured_trials(
             attempt=Attempt.of(outcome, name),
             scores=scores[k],
             measurements=_measurements(tables[k], metrics),
+            named=view.shown_metrics,
             facts=request_facts(outcome),
             notes=(
                 *_protocol_notes(name, outcome, tables[k]),
@@ -86,7 +87,6 @@ def measured_trials(
             influence_mode=joined_modes(modes),
             outcome=outcome,
         )
-        yield trial.withholding(view.shown_metrics)
 
 
 def _measurements(

@@ -4,33 +4,53 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+import numpy as np
+
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.roster import Peer
 from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Row
 from dfl_unlearn.reporting.results.default_attack import suitable_attack
 from dfl_unlearn.reporting.results.matching_retraining import match_of, signal_metric
-from dfl_unlearn.reporting.results.seed_summaries import Cell, cells_of
 from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.unlearning.cost import TIME
 from dfl_unlearn.unlearning.summary.forgetting_note import TRIGGER
+
+_PREPARATION = ("cost-gradient-evaluations", "cost-payload-bytes", TIME)
 
 
 def merge_trials(trials: Sequence[Trial]) -> tuple[Row, ...]:
-    """Return the rows of the original and retrained models, then one per method."""
+    """Return the rows of the original and retrained models, then one per method.
+
+    An attack without a retrained model is withheld, unless the user has named it. A
+    claim of exactness that the scores contradict is refuted.
+    """
+    trials = list(map(_as_shown, trials))
     methods = grouped((trial.method, trial) for trial in trials)
     references = (reference_row(trials, world)[0] for world in REFERENCES)
     rows = [row for row in references if row.cells]
-    rows += map(method_row, methods.values())
+    rows += map(_method_row, methods.values())
     return tuple(_judged_rows(rows, [trial for trial in trials if trial.attempt]))
 
 
-def method_row(trials: Sequence[Trial]) -> Row:
-    """Return the row of one method's trials."""
+def _as_shown(trial: Trial) -> Trial:
+    withheld = trial.lone_attacks.difference(trial.named)
+    scores = {
+        world: {metric: x for metric, x in own.items() if metric not in withheld}
+        for world, own in trial.scores.items()
+    }
+    attempt = trial.attempt and trial.attempt.judged_by(scores.get("after", {}))
+    return replace(trial, scores=scores, attempt=attempt)
+
+
+def _method_row(trials: Sequence[Trial]) -> Row:
     done = tuple(trial for trial in trials if trial.has_result)
     return Row(
         method=trials[0].method,
         world="after",
-        cells=cells_of(map(_scores_and_costs, done)),
+        cells=_cells(map(_scores_and_costs, done)),
+        facts=_cells(map(_facts_and_preparation, done)),
         runs=len(done),
         trials=done,
         reason=next((trial.reason for trial in trials if trial.reason), ""),
@@ -53,7 +73,8 @@ def reference_row(trials: Sequence[Trial], world: World) -> tuple[Row, set[str]]
     row = Row(
         method=REFERENCES[world],
         world=world,
-        cells=cells_of(shared),
+        cells=_cells(shared),
+        facts=_cells(run[0].facts for run in runs.values()),
         runs=len(runs),
         trials=tuple(run[0] for run in runs.values()),
     )
@@ -70,7 +91,19 @@ def cells_by_peer(row: Row) -> list[tuple[Peer, dict[str, Cell]]]:
                 peer = own.positions[k], own.peer(k)
                 runs.setdefault(peer, {}).setdefault(number, {})[metric] = value
     order = sorted(runs, key=lambda peer: peer[0])
-    return [(peer[1], cells_of(runs[peer].values())) for peer in order]
+    return [(peer[1], _cells(runs[peer].values())) for peer in order]
+
+
+def cells_by_round(row: Row, metric: str) -> dict[int, Cell]:
+    """Return a metric after each recovery round; a shorter run keeps its last."""
+    curves = [
+        (curve.rounds, series[metric])
+        for trial in row.trials
+        if (curve := trial.recovery) and metric in (series := curve.by_metric())
+    ]
+    rounds = sorted({t for at, _ in curves for t in at.tolist()})
+    runs = [np.interp(rounds, *curve).tolist() for curve in curves]
+    return dict(zip(rounds, map(Cell.of, zip(*runs, strict=True)), strict=True))
 
 
 def without_repeated_reference(rows: Sequence[Row]) -> tuple[Row, ...]:
@@ -115,6 +148,19 @@ def _judged_rows(rows: Sequence[Row], done: Sequence[Trial]) -> Iterator[Row]:
 def _scores_and_costs(trial: Trial) -> dict[str, float]:
     cost = trial.attempt.cost if trial.attempt else None
     return {**(cost.columns() if cost else {}), **trial.scores.get("after", {})}
+
+
+def _facts_and_preparation(trial: Trial) -> dict[str, float]:
+    facts = dict(trial.facts)
+    if trial.attempt and trial.attempt.preparation:
+        spent = trial.attempt.preparation.columns()
+        facts |= {x.replace("cost-", "preparation-"): spent[x] for x in _PREPARATION}
+    return facts
+
+
+def _cells(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
+    """Return the cell of each quantity that some of the runs have."""
+    return {name: Cell.of(values, name) for name, values in _by_metric(runs).items()}
 
 
 def _all_agree(values: Sequence[float]) -> bool:

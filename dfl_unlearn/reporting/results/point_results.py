@@ -17,11 +17,11 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.evaluation.tables.before_after_summary import worst_index
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.benchmark_trials import StoredTrial
+from dfl_unlearn.reporting.results.cell import LARGEST, NO_VALUE, Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, largest
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.influence_notes import is_mixed, joined_modes
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
-from dfl_unlearn.reporting.results.seed_summaries import LARGEST, NO_VALUE, Cell
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.unlearning.cost import TIME
 

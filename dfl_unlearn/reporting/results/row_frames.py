@@ -4,16 +4,15 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.combined_guarantee import largest
 from dfl_unlearn.reporting.results.comparison_rows import Row, details_of
 from dfl_unlearn.reporting.results.merged_trials import cells_by_peer
-from dfl_unlearn.reporting.results.seed_summaries import NO_VALUE, cells_of
-from dfl_unlearn.unlearning.cost import COST_COLUMNS, LOWER_BOUND, TIME
+from dfl_unlearn.unlearning.cost import COST_COLUMNS, LOWER_BOUND
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_PREPARATION = ("cost-gradient-evaluations", "cost-payload-bytes", TIME)
 _OF_THE_NETWORK = (
     *("best", "matches-retraining", LOWER_BOUND),
     *("signal-left", "accuracy-change", "preparation-"),
@@ -83,16 +82,10 @@ def _of_the_request(row: Row) -> dict[str, Any]:
     """Return the columns that a row has only after a request."""
     certificates = [a.certificate for a in row.attempts if a.certificate]
     delta = largest(c.delta for c in certificates if row.epsilon is not None)
-    prepared = cells_of(a.preparation.columns() for a in row.attempts if a.preparation)
     return {
         "delta": math.nan if delta is None else delta,
         "scope": ", ".join(row.combined.scopes),
         "noise-std": row.combined.noise_std if certificates else math.nan,
         "status": ", ".join(sorted({attempt.status for attempt in row.attempts})),
         **{name: cell.mean for name, cell in row.facts.items()},
-        **{
-            name.replace("cost-", "preparation-"): prepared[name].mean
-            for name in _PREPARATION
-            if prepared
-        },
     }

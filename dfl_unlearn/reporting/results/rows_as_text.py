@@ -12,7 +12,15 @@ from dfl_unlearn._core.text_table import TextTable
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.evaluation.metrics import direction_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
-from dfl_unlearn.reporting.results.best_values import best_rows, competes
+from dfl_unlearn.reporting.results.best_values import (
+    NOISE_FLOOR,
+    TIE_MARGIN,
+    best_rows,
+    competes,
+    describe_ties,
+    with_ties,
+)
+from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.comparison_rows import (
     COLUMNS,
     COSTS,
@@ -34,13 +42,6 @@ from dfl_unlearn.reporting.results.default_attack import (
 from dfl_unlearn.reporting.results.matching_retraining import (
     MATCH_CAPTION,
     MATCH_TITLES,
-)
-from dfl_unlearn.reporting.results.seed_summaries import NO_VALUE
-from dfl_unlearn.reporting.results.ties import (
-    NOISE_FLOOR,
-    TIE_MARGIN,
-    describe_ties,
-    with_ties,
 )
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names

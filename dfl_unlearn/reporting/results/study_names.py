@@ -11,7 +11,15 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.row_names import (
+    differing_keys,
+    number_repeated_names,
+    row_names,
+    shortened,
+)
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
+from dfl_unlearn.reporting.results.dotted_settings import entry_at
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
     axis_value_text,
@@ -24,17 +32,10 @@ from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,
 )
-from dfl_unlearn.reporting.results.setting_labels import (
-    entry_at,
-    format_settings,
-    shortened,
-)
 from dfl_unlearn.reporting.results.stored_sweep import StoredSweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN, Case, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import UNSET, Dimension
-from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import protocol_label
-from dfl_unlearn.reporting.results.ties import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
 
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
 _SECTIONS = ("topology", "data", "model", "training")
@@ -222,20 +223,22 @@ def _value_names(
     distinct = {_key(one.value): one for one in values}
     settings = _settings_by_value(values)
     kinds = {key: _kind(one, settings[key]) for key, one in distinct.items()}
-    groups: dict[str, list[str]] = {}
+    rows, groups = [], []
     for key, one in distinct.items():
+        parts = {path[1:]: value for path, value in settings[key].items() if path}
+        rows.append((kinds[key], parts))
         is_named_object = bool(one.options) and "use" not in one.options
-        group = one.name if across_kinds and not is_named_object else kinds[key]
-        groups.setdefault(group, []).append(key)
-    texts = {}
-    for keys in groups.values():
-        paths = _differing_paths([settings[key] for key in keys])
-        for key in keys:
-            texts[key] = _text(distinct[key], kinds[key], settings[key], paths)
-    numbered = number_repeated_names(list(texts.values()))
+        groups.append(one.name if across_kinds and not is_named_object else kinds[key])
+    differing = differing_keys([parts for kind, parts in rows if not kind])
+    texts = [
+        name if kind else _in_words(one, parts, differing)
+        for one, (kind, parts), name in zip(
+            distinct.values(), rows, row_names(rows, groups), strict=True
+        )
+    ]
     return {
         key: ValueName.of(text, kinds[key], shown(distinct[key].value))
-        for key, text in zip(texts, numbered, strict=True)
+        for key, text in zip(distinct, number_repeated_names(texts), strict=True)
     }
 
 
@@ -263,40 +266,14 @@ def _kind(one: StatedValue, settings: Settings) -> str:
     return str(settings.get("", settings.get(".use", "")))
 
 
-def _differing_paths(values: Sequence[Settings]) -> list[str]:
-    """Return the settings that differ; another kind of table differs by its kind."""
-
-    def owner(path: str, settings: Settings) -> tuple[str, Any]:
-        """Return the ``use`` of the innermost table around a setting."""
-        table = path.removesuffix(".use")
-        while table:
-            table = table.rpartition(".")[0]
-            if f"{table}.use" in settings:
-                break
-        return f"{table}.use", settings.get(f"{table}.use")
-
-    found = []
-    for path in dict.fromkeys(path for own in values for path in own):
-        having = [own for own in values if path in own]
-        owners = {owner(path, own) for own in having}
-        lacking = [own for own in values if path not in own]
-        is_omitted = any(own.get(at) == kind for at, kind in owners for own in lacking)
-        if is_omitted or len({own[path] for own in having}) > 1:
-            found.append(path)
-    return [path for path in found if path not in ("", ".use")]
-
-
-def _text(one: StatedValue, kind: str, settings: Settings, paths: list[str]) -> str:
-    """Return ``kind key=value``, or without a kind ``learning rate=0.1, rounds=5``."""
-    if kind:
-        own = {path[1:]: setting for path, setting in settings.items()}
-        return f"{kind} {format_settings(own, [path[1:] for path in paths])}".rstrip()
-    titles = axis_display_names([one.field + path for path in paths], ())
+def _in_words(one: StatedValue, settings: Settings, keys: Sequence[str]) -> str:
+    """Return the title of a table without a kind: ``learning rate=0.1, rounds=5``."""
+    titles = axis_display_names([f"{one.field}.{key}" for key in keys], ())
     words = [
-        f"{title}={axis_value_text(settings[path])}"
-        for path, title in zip(paths, titles, strict=True)
-        if path in settings
+        f"{title}={axis_value_text(settings[key])}"
+        for key, title in zip(keys, titles, strict=True)
+        if key in settings
     ]
-    if paths and not words:
+    if keys and not words:
         return f"default {axis_display_names([one.field], ())[0]}"
     return ", ".join(words) or shortened(shown(one.value)) or "default"

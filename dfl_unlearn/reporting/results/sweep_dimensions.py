@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.reporting.results.cell import Cell
+from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     FAULTS,
     LOSS_RATE,
@@ -19,8 +21,6 @@ from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,
 )
-from dfl_unlearn.reporting.results.seed_summaries import Cell
-from dfl_unlearn.reporting.results.setting_labels import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_join import stored_config
 from dfl_unlearn.simulation.folder.run_folder import RunFolder

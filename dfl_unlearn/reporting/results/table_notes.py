@@ -169,8 +169,8 @@ def _notes_of_trial(trial: Trial) -> Iterator[Note]:
     method, attempt = trial.method, trial.attempt
     if attempt is None:
         return
-    if trial.refutation:
-        yield Note(trial.refutation, _REFUTED)
+    if attempt.refutation:
+        yield Note(attempt.refutation, _REFUTED)
     for note in attempt.notes:
         if note.kind in TABLE_NOTES:
             subject = method if note.kind == LOST_ACCURACY else f"{method}:"

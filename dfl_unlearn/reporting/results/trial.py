@@ -2,13 +2,14 @@
 
 The record is a sequence of trials, each with its values. ``measured_trials`` builds it
 from outcomes in memory, and ``benchmark_trials`` from a sweep's folder. Only
-``merged_trials`` merges trials into rows, and all outputs arrange those rows.
+``merge_trials`` averages, withholds and judges, and all outputs arrange its rows.
 """
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Self
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +19,7 @@ from dfl_unlearn._core.roster import Peer, as_key
 from dfl_unlearn.evaluation.tables.before_after_summary import is_lone_attack
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 
 Worlds = Mapping[str, Mapping[str, float]]
 """World -> metric -> the network's value."""
@@ -58,8 +60,9 @@ class Trial:
         kind: The request's kind, as an experiment names it.
         attempt: Its certificate and costs; None if there is a ``reason``, or no
             request.
-        scores: Its metrics, without those that are withheld.
-        measurements: By world and metric, the peers' values; also of withheld ones.
+        scores: Its metrics.
+        measurements: By world and metric, the peers' values.
+        named: The metrics that the user asked for by name.
         facts: The size of the forget set and the degree of the requester, if known.
         notes: What its metrics show about the protocol.
         setting_notes: What holds for all protocols of its run and request.
@@ -79,6 +82,7 @@ class Trial:
     measurements: Mapping[tuple[str, str], Measurement] = field(
         default_factory=dict, compare=False, repr=False
     )
+    named: Collection[str] = ()
     facts: Mapping[str, float] = field(default_factory=dict)
     notes: tuple[Note, ...] = ()
     setting_notes: tuple[Note, ...] = ()
@@ -103,7 +107,12 @@ class Trial:
         """Whether it was neither refused, nor failed, nor is still to be run."""
         return self.attempt is not None or bool(self.scores)
 
-    @property
+    @cached_property
+    def recovery(self) -> RecoveryCurve | None:
+        """Its scores after each recovery round, if they were measured."""
+        return self.outcome.recovery if self.outcome else None
+
+    @cached_property
     def lone_attacks(self) -> set[str]:
         """The attacks in ``scores`` with a value, but none for the retrained model."""
         retrained = self.scores.get("reference", {})
@@ -113,23 +122,3 @@ class Trial:
             for metric, value in own.items()
             if is_lone_attack(metric, retrained.get(metric)) and not math.isnan(value)
         }
-
-    def withholding(self, named: Collection[str]) -> Self:
-        """Return the trial without its ``lone_attacks``, except the ``named`` ones."""
-        withheld = self.lone_attacks.difference(named)
-        scores = {
-            world: {metric: x for metric, x in own.items() if metric not in withheld}
-            for world, own in self.scores.items()
-        }
-        return replace(self, scores=scores)
-
-    @property
-    def judged_attempt(self) -> Attempt | None:
-        """Its attempt, with any refutation that its scores give."""
-        return self.attempt and self.attempt.judged_by(self.scores.get("after", {}))
-
-    @property
-    def refutation(self) -> str:
-        """Why its scores refute its claim of exactness; "" if they do not."""
-        attempt = self.judged_attempt
-        return attempt.refutation if attempt else ""

@@ -11,6 +11,7 @@ import sys
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from torch import nn
@@ -44,6 +45,10 @@ from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
+    recovery_of_sweep,
+    recovery_rows,
+)
 
 PEER = ForgetRequest.whole_peer(1)
 NAME = '=a&b_{c} 5% #$~^\\ <i>|"[é] β -- 北'
@@ -159,7 +164,7 @@ def test_the_table_has_the_mean_and_deviation_of_separate_comparisons(example):
             np.testing.assert_allclose(
                 found, [np.mean(values), np.std(values, ddof=1)], atol=1e-12
             )
-    assert len(result.columns) == 10
+    assert len(result.columns) == 11
 
 
 def test_a_protocol_that_does_not_apply_has_a_row_with_the_reason(example):
@@ -172,12 +177,15 @@ def test_a_protocol_that_does_not_apply_has_a_row_with_the_reason(example):
 
 
 def test_every_run_has_its_recovery_curve(example):
-    curves = example[0].recovery().query("method == 'fine-tune'")
-    rounds = curves.groupby(["topology", "seed"])["round"].apply(list)
-    assert list(rounds) == [[0, 1, 2]] * 4
-    last = curves.query("round == 2").groupby("topology", sort=False)["attack-success"]
-    wanted = by_method(example[0]).loc["fine-tune", "attack-success"]
-    np.testing.assert_allclose(last.mean(), wanted)
+    frame = pd.DataFrame(recovery_rows(recovery_of_sweep(example[0])))
+    curves = frame.query("method == 'fine-tune' and metric == 'attack-success'")
+    assert curves[["round", "seeds"]].values.tolist() == [[0, 2], [1, 2], [2, 2]] * 2
+    wanted = by_method(example[0]).loc["fine-tune"]
+    np.testing.assert_allclose(
+        curves.query("round == 2")[["mean", "spread"]],
+        wanted[["attack-success", "attack-success-std"]].to_numpy(float),
+        atol=1e-12,
+    )
 
 
 def test_a_name_stays_text_in_every_format(example, tmp_path):

@@ -110,18 +110,22 @@ def test_the_choice_is_the_best_trial_within_the_budget_and_resumes(tmp_path):
     assert frame.groupby("method").size().tolist() == [4, 4]
     assert frame.query("trial == 1")["settings"].tolist() == ["", ""]
     own = frame.query("method == 'short-training'")
-    assert own["cost"].tolist() == pytest.approx([0.05, 1.0, 0.55, 0.8])
+    assert own["cost-relative-gradients"].tolist() == pytest.approx(
+        [0.05, 1.0, 0.55, 0.8]
+    )
     assert own["eligible"].tolist() == [True, False, True, False]
     for _, rows in frame.groupby("method"):
         best = rows.query("eligible")["objective"].min()
         close = rows[rows["eligible"] & (rows["objective"] <= best + 0.005)]
-        assert rows.query("chosen")["cost"].tolist() == [close["cost"].min()]
+        assert rows.query("chosen")["cost-relative-gradients"].tolist() == [
+            close["cost-relative-gradients"].min()
+        ]
     tuned = replace(tuned, spares_accuracy=False)  # as in a folder of 0.4.0
     assert tuned.best[1] == ShortTraining(rounds=11, rate=0.0215)
     assert "rounds=11 rate=0.0215" in str(tuned)
     assert replace(tuned, max_cost=0.5).best[1] == ShortTraining()
     drawn = tuned.plot().frame().query("method == 'short-training'")
-    assert drawn["cost"].is_monotonic_increasing
+    assert drawn["cost-relative-gradients"].is_monotonic_increasing
     assert drawn["gap"].is_monotonic_decreasing
     assert len(drawn) > 1
     assert drawn["gap"].min() == own["objective"].min()
@@ -346,7 +350,7 @@ def test_a_benchmarks_figure_joins_all_variants_of_a_protocol():
     result = benchmark(**SETTING, protocols=[*variants, "retrain"])
     drawn = plot(result, "gap-cost").frame()
     gaps = result.to_frame().set_index("method")["gap"]
-    assert drawn[["method", "cost", "gap"]].values.tolist() == [
+    assert drawn[["method", "cost-relative-gradients", "gap"]].values.tolist() == [
         ["before", 0.0, gaps["before"]],
         ["retrain", 1.0, 0.0],
         ["fine-tune", 0.1, gaps["fine-tune rounds=2"]],

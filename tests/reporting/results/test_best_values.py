@@ -8,9 +8,9 @@ import pytest
 from dfl_unlearn import metrics
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.evaluation.metrics import direction_of
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.rows_as_text import text_table
-from dfl_unlearn.reporting.results.seed_summaries import Cell
 
 WORLDS = {"before": "before", "retrained": "reference"}
 

@@ -69,12 +69,12 @@ def test_labels_say_what_differs():
         "newton-fisher r0 curvature=diag_fisher",
         "fine-tune r0",
         "fine-tune r1",
-        "retrain r0 (1)",
+        "retrain r0",
         "retrain r0 (2)",
     )
 
 
-def test_labels_show_two_short_settings_and_no_more():
+def test_a_long_label_has_only_the_settings_that_tell_it_apart():
     run = made_run()
 
     def labels(*protocols):
@@ -96,7 +96,9 @@ def test_labels_show_two_short_settings_and_no_more():
         "at-peer.salun ratio=0.5 max_steps=None",
         "at-peer.salun ratio=0.3 max_steps=9",
     )
-    assert labels(one, four) == ("at-peer.salun (1)", "at-peer.salun (2)")
+    assert labels(one, four)[1] == "at-peer.salun ratio=0.3 batch_size=7 max_steps=9"
+    five = replace(four, method=replace(four.method, epochs=77), gossip_rounds=123)
+    assert 40 < len(labels(one, five)[1]) <= 60
     slower = replace(SalUn().optimizer, learning_rate=0.02)
     slow = AtPeer(method=SalUn(optimizer=slower))
     assert labels(one, slow)[1] == "at-peer.salun learning_rate=0.02"

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
+from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.rows_as_text import text_table
-from dfl_unlearn.reporting.results.seed_summaries import Cell
-from dfl_unlearn.reporting.results.ties import NOISE_FLOOR
 
 
 def table_of(metric, runs):

@@ -5,8 +5,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.engine.failures.plan_realization import format_fault_counts
 from dfl_unlearn.reporting.html import text_formatting
+from dfl_unlearn.reporting.results.dotted_settings import flatten_settings
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.setting_labels import flatten_settings
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 

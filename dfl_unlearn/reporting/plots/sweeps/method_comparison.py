@@ -164,7 +164,7 @@ def _select_columns(
     metrics: Sequence[str] | None,
     most: int,
 ) -> list[Column]:
-    known = {column.metric: column for column in table.all_columns}
+    known = {column.metric: column for column in table.columns}
     if metrics is not None:
         check_metrics(metrics, list(known))
         return [known[name] for name in metrics]
@@ -176,7 +176,7 @@ def _select_columns(
     ]
     usual = [c for start in _USUAL for c in measured if c.metric.startswith(start)]
     chosen = (usual or table.columns)[: max(most, 2)]
-    return [column for column in table.all_columns if column in chosen]
+    return [column for column in table.columns if column in chosen]
 
 
 def _axis_label(column: Column, mode: str) -> str:

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
-from dfl_unlearn.reporting.results.benchmark_table import CURVES, BenchmarkTable, Block
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.cell import Cell
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     Integers,
@@ -22,10 +22,14 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
     table_styles,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.merged_trials import cells_by_round
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
 
-METRICS = {name: COLUMNS[name].title for name in CURVES}
+METRICS = {
+    name: COLUMNS[name].title
+    for name in ("test-accuracy", "forget-accuracy", "attack-success")
+}
 ROUND_ZERO = (
     "Round 0 is directly after the unlearning step; a protocol without recovery rounds "
     "is a dotted line."
@@ -38,7 +42,6 @@ RETAINED_CLASSES = (
     "The retained-class accuracy is the test accuracy without the forgotten classes."
 )
 _TEST = "test-accuracy"
-_Curve = tuple[Integers, Floats]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -88,11 +91,14 @@ def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
         if len(data.vanished_classes(outcome.request.mask(data))):
             omitting.add((setting, _TEST))
         for metric, values in curve.by_metric().items():
-            line = _line_over_seeds(
-                view.methods[k],
-                claims[k],
-                view.styles[view.labels[k]],
-                [[(curve.rounds, values)]],
+            line = RecoveryLine(
+                method=view.methods[k],
+                claim=claims[k],
+                style=view.styles[view.labels[k]],
+                rounds=curve.rounds,
+                mean=values,
+                spread=np.full(len(values), np.nan),
+                seeds=1,
             )
             found.setdefault((setting, metric), []).append(line)
     return [
@@ -104,15 +110,15 @@ def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
 def recovery_of_sweep(
     table: BenchmarkTable, where: Where = None
 ) -> list[RecoveryPanel]:
-    """Return the panels of a sweep; a seed's requests are averaged first."""
+    """Return the panels of a sweep, whose curves average the runs of its rows."""
     if not any(trial.recovery for block in table.blocks for trial in block.trials):
         return []
     panels, styles = [], table_styles(table)
     for block, metric in product(selected_blocks(table, where), METRICS):
         lines = tuple(
-            _line_over_seeds(row.method, row.statement, styles[row.method], seeds)
+            _line_of_row(row, styles[row.method], cells)
             for row in block.rows
-            if (seeds := _curves_by_seed(block, row.method, metric))
+            if row.world == "after" and (cells := cells_by_round(row, metric))
         )
         if lines:
             title = block.title if len(table.blocks) > 1 else ""
@@ -126,16 +132,6 @@ def metric_titles(panels: Iterable[RecoveryPanel]) -> dict[str, str]:
     if any(panel.omits_classes for panel in panels):
         return METRICS | {_TEST: "retained-class accuracy"}
     return METRICS
-
-
-def _curves_by_seed(block: Block, method: str, metric: str) -> list[list[_Curve]]:
-    own = (trial for trial in block.trials if trial.method == method)
-    curves = grouped(
-        (trial.seed, (curve.rounds, curve.by_metric()[metric]))
-        for trial in sorted(own, key=lambda trial: trial.run)
-        if (curve := trial.recovery) and metric in curve.by_metric()
-    )
-    return list(curves.values())
 
 
 def panels_in_rows(
@@ -176,24 +172,15 @@ def recovery_rows(panels: Iterable[RecoveryPanel]) -> Iterator[Mapping[str, Any]
                 }
 
 
-def _line_over_seeds(
-    method: str,
-    claim: GuaranteeStatement,
-    style: MethodStyle,
-    seeds: Sequence[Sequence[_Curve]],
+def _line_of_row(
+    row: Row, style: MethodStyle, cells: Mapping[int, Cell]
 ) -> RecoveryLine:
-    """Average curves; one that ends early keeps its last value, as its models do."""
-    rounds = np.unique(np.concatenate([at for seed in seeds for at, _ in seed]))
-    values = np.array(
-        [np.mean([np.interp(rounds, *c) for c in seed], axis=0) for seed in seeds]
-    )
-    unknown = np.full(len(rounds), np.nan)
     return RecoveryLine(
-        method=method,
-        claim=claim,
+        method=row.method,
+        claim=row.statement,
         style=style,
-        rounds=rounds,
-        mean=values.mean(axis=0),
-        spread=values.std(axis=0, ddof=1) if len(seeds) > 1 else unknown,
-        seeds=len(seeds),
+        rounds=np.array(list(cells)),
+        mean=np.array([cell.mean for cell in cells.values()]),
+        spread=np.array([cell.std for cell in cells.values()]),
+        seeds=max(cell.count for cell in cells.values()),
     )

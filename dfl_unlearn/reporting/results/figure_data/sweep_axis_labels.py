@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dfl_unlearn.reporting.results.setting_labels import entry_at
+from dfl_unlearn.reporting.results.dotted_settings import entry_at
 
 FAULTS = "training.faults.models"
 LOSS_RATE = f"{FAULTS}.message-loss.p"

@@ -24,6 +24,7 @@ from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
@@ -41,7 +42,6 @@ from dfl_unlearn.reporting.results.influence_notes import (
 )
 from dfl_unlearn.reporting.results.point_results import PointResult
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
-from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.row_names import shortened
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
-from dfl_unlearn.reporting.results.setting_labels import shortened
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import setting_word
 from dfl_unlearn.reporting.results.sweep_view import SweepView

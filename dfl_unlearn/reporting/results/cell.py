@@ -1,12 +1,10 @@
 """The mean and standard deviation of a quantity over seeds and requests."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
-
-from dfl_unlearn._core.grouping import grouped
 
 LARGEST = ("epsilon-spent",)
 """Metrics that are bounds, and so are aggregated by maximum instead of mean."""
@@ -23,6 +21,11 @@ class Cell:
     std: float
     count: int
     total: int
+
+    @property
+    def spread(self) -> float | None:
+        """``std`` for an error bar; None if there is none."""
+        return self.std if math.isfinite(self.std) else None
 
     @classmethod
     def of(cls, values: Sequence[float], metric: str = "") -> "Cell":
@@ -43,9 +46,3 @@ class Cell:
 
 
 NO_VALUE = Cell(mean=math.nan, std=math.nan, count=0, total=0)
-
-
-def cells_of(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
-    """Return the cell of each quantity that some of the runs have."""
-    values = grouped(item for run in runs for item in run.items())
-    return {metric: Cell.of(own, metric) for metric, own in values.items()}
