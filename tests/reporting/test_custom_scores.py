@@ -74,7 +74,7 @@ def test_the_worst_peer_has_the_worst_score(result):
 
 
 @pytest.mark.matrix(cover=())
-def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
+def test_a_benchmark_shows_the_score_and_its_mean(result):
     score = result.run.score
     table = benchmark(
         "ring",
@@ -91,7 +91,7 @@ def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
     chosen = f"metric == 'test-{score}' and world == 'after' and protocol == 'retrain'"
     seeds = table.view.frame.query(f"{chosen} and peer == -1")["value"]
     (line,) = table.view.summary().query(chosen).to_dict("records")
-    assert line["worst"] == (seeds.max() if score == "loss" else seeds.min())
+    assert line["mean"] == pytest.approx(seeds.mean())
     assert line["spread"] == pytest.approx(np.std(seeds, ddof=1))
     assert f"test {score} after unlearning" in report_page(table.view)
 

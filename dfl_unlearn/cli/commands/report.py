@@ -41,7 +41,7 @@ def report(
     from dfl_unlearn.experiment.run_unlearning import write_results
     from dfl_unlearn.experiment.schema import ReportSection
     from dfl_unlearn.reporting.results.flower_app import APP
-    from dfl_unlearn.reporting.results.sweep_view import PLAN
+    from dfl_unlearn.reporting.results.sweep_cases import PLAN
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
     from dfl_unlearn.simulation.simulator import load_run
     from dfl_unlearn.unlearning.storage.outcomes import load_outcomes

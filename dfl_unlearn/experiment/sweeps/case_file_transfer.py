@@ -12,7 +12,7 @@ from pathlib import Path
 from dfl_unlearn._core.files.atomic_write import create_new_file, writing
 from dfl_unlearn._core.files.deferred_flush import flush_tree, quarantine_folder
 from dfl_unlearn._core.files.filesystem import sync_folder
-from dfl_unlearn.reporting.results.sweep_view import CASES
+from dfl_unlearn.reporting.results.sweep_cases import CASES
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
 

@@ -12,8 +12,7 @@ from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import ResourceError, RunLockedError
 from dfl_unlearn.reporting.results.missing_results import error_class, is_crash
-from dfl_unlearn.reporting.results.sweep_cases import UNREADABLE
-from dfl_unlearn.reporting.results.sweep_view import CASE, CASES, FAILURES
+from dfl_unlearn.reporting.results.sweep_cases import CASE, CASES, FAILURES, UNREADABLE
 
 
 @dataclass(frozen=True, kw_only=True)

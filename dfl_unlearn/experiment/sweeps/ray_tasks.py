@@ -42,7 +42,7 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
     TaskOf,
     failed_result,
 )
-from dfl_unlearn.reporting.results.sweep_view import CASES
+from dfl_unlearn.reporting.results.sweep_cases import CASES
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 
 _RETRIES = 3  # of a task whose worker or node was lost

@@ -50,8 +50,8 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
-from dfl_unlearn.reporting.results.sweep_cases import without_ids
-from dfl_unlearn.reporting.results.sweep_view import SweepView, shown
+from dfl_unlearn.reporting.results.sweep_cases import shown, without_ids
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 MOST_BYTES = 3_000_000
 """Size limit of the report without plotly (1.5 MB); the total stays below 5 MB."""

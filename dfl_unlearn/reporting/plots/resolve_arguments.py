@@ -35,7 +35,8 @@ from dfl_unlearn.reporting.results.figure_data.user_selection import (
 )
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
+from dfl_unlearn.reporting.results.sweep_cases import PLAN
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.positions import Positions

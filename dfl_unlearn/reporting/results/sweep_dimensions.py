@@ -4,8 +4,9 @@ An axis may vary whole tables, such as protocols. Its dimensions are the entries
 differ, such as ``epsilon``. They are columns of frames and axes of figures.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
@@ -56,7 +57,7 @@ class Dimension:
     values: Mapping[str, Any]
     unset: frozenset[str] = frozenset()
 
-    @property
+    @cached_property
     def is_number(self) -> bool:
         """Whether all its values are numbers."""
         return all(type(value) in (int, float) for value in self.values.values())
@@ -72,14 +73,17 @@ class Dimension:
         is_part = self.axis.startswith("forget") and self.path != self.axis
         return is_part and self.path.endswith(".indices")
 
-    def value_in(self, cases: Iterable[str]) -> Any:
+    def cell(self, cases: Iterable[str]) -> Cell:
+        """Return a number's mean and deviation over those cases that have it."""
+        return Cell.of([self.values[case] for case in cases if case in self.values])
+
+    def value_in(self, cases: Collection[str]) -> Any:
         """Return the value that cases share, the mean of one that follows, or None."""
-        values = [self.values[case] for case in cases if case in self.values]
-        if len(set(values)) == 1:
-            return values[0]
+        values = {self.values[case] for case in cases if case in self.values}
         # Each seed draws its own graph and partition.
-        is_drawn = not self.axis and self.is_number
-        return Cell.of(values).mean if values and is_drawn else None
+        if len(values) > 1 and not self.axis and self.is_number:
+            return self.cell(cases).mean
+        return values.pop() if len(values) == 1 else None
 
 
 def setting_dimensions(cases: Sequence[Case], axes: Sequence[str]) -> list[Dimension]:

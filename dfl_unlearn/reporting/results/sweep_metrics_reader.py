@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,14 +52,10 @@ _BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
 
 @dataclass(frozen=True, eq=False)
 class CaseRows:
-    """The metric rows of one case, and the attempts that produced them.
-
-    A string column holds indices into its distinct values, which are in ``texts``.
-    """
+    """The metric rows of one case, and the attempts that produced them."""
 
     attempts: tuple[Attempt, ...]
-    columns: Mapping[str, NDArray[Any]]
-    texts: Mapping[str, Sequence[str]]
+    table: "pa.Table"
 
     @classmethod
     def read(cls, case: Case, attempts: Sequence[Attempt]) -> "CaseRows":
@@ -69,24 +65,18 @@ class CaseRows:
         place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
         with reraise_as_corruption(place):
             rows = _metric_rows(place)
-            columns = {c: _required_column(rows, c).to_numpy() for c in INTEGER_COLUMNS}
-            columns["value"] = _values_with_infinities(rows)
-            columns["seed"] = np.full(len(rows), case.seed, dtype=np.int64)
-            words = {c: _required_column(rows, c) for c in TEXT_COLUMNS}
-            words["case"] = pa.repeat(case.name, len(rows))
-            words[NAME] = rows[NAME].combine_chunks().fill_null("")
-            words[INFLUENCE_MODE] = _influence_modes(rows)
+            columns = {c: _required_column(rows, c) for c in COLUMNS if c != "value"}
+            columns["value"] = pa.array(_values_with_infinities(rows))
+            columns["seed"] = pa.repeat(case.seed, len(rows))
+            columns["case"] = pa.repeat(case.name, len(rows))
+            columns[NAME] = rows[NAME].combine_chunks().fill_null("")
+            columns[INFLUENCE_MODE] = _influence_modes(rows)
             if row_names_differ(attempts):
                 names = protocol_names_by_row(rows.to_pylist(), attempts)
-                words["protocol"] = pa.array(names, pa.string())
-            texts = {}
-            for column, values in words.items():
-                coded = values.dictionary_encode()
-                columns[column] = coded.indices.to_numpy()
-                texts[column] = coded.dictionary.to_pylist()
-            if not set(texts["world"]) <= set(WORLDS):
-                raise ValueError(f"the worlds {sorted(texts['world'])}")
-        return cls(tuple(attempts), columns, texts)
+                columns["protocol"] = pa.array(names, pa.string())
+            if not (worlds := set(columns["world"].unique().to_pylist())) <= {*WORLDS}:
+                raise ValueError(f"the worlds {sorted(worlds)}")
+        return cls(tuple(attempts), _compact(columns))
 
 
 @reusing_data()
@@ -105,44 +95,35 @@ def read_rows(
     Raises:
         StoreCorruptError: If a line is damaged, or a row lacks a value.
     """
-    import pandas as pd
+    import pyarrow as pa
 
-    codes: dict[str, dict[str, int]] = {
-        column: {} for column in (*TEXT_COLUMNS, *_OPTIONAL)
-    }
-    parts: dict[str, list[NDArray[Any]]] = {
-        column: [] for column in (*COLUMNS, *_OPTIONAL)
-    }
+    tables = []
     for case, attempts in cases:
         rows = (ahead or {}).get(case.name)
-        if rows is None or [a.name for a in rows.attempts] != [
-            a.name for a in attempts
-        ]:
+        names = [attempt.name for attempt in attempts]
+        if rows is None or [attempt.name for attempt in rows.attempts] != names:
             rows = CaseRows.read(case, attempts)
-        for column, values in rows.columns.items():
-            if (known := codes.get(column)) is not None:
-                places = [known.setdefault(t, len(known)) for t in rows.texts[column]]
-                values = np.array(places, dtype=np.int64)[values]
-            parts[column].append(values)
-    for column in _OPTIONAL:
-        if set(codes[column]) <= {""}:
-            del parts[column]
-    joined = {
-        column: np.concatenate(part) if part else np.empty(0, np.int64)
-        for column, part in parts.items()
-    }
-    frame = pd.DataFrame(
-        {
-            column: pd.Categorical.from_codes(
-                values, pd.Index(list(codes[column]), dtype="str")
-            )
-            if column in codes
-            else values.astype("float64" if column == "value" else "int64")
-            for column, values in joined.items()
-        }
-    )
+        tables.append(rows.table)
+    joined = pa.concat_tables(tables or [_compact(_schema().empty_table())])
+    frame: pd.DataFrame = joined.to_pandas(use_threads=False)
     _check_unique_rows(frame)
-    return frame
+    return frame.drop(columns=[c for c in _OPTIONAL if (frame[c] == "").all()])
+
+
+def _compact(columns: Mapping[str, "pa.Array"]) -> "pa.Table":
+    """Return the columns in order; those of strings hold each distinct one once."""
+    import pyarrow as pa
+
+    texts = {c: columns[c].dictionary_encode() for c in (*TEXT_COLUMNS, *_OPTIONAL)}
+    return pa.table({c: texts.get(c, columns[c]) for c in (*COLUMNS, *_OPTIONAL)})
+
+
+def _schema() -> "pa.Schema":
+    import pyarrow as pa
+
+    kinds = dict.fromkeys((*TEXT_COLUMNS, *_OPTIONAL, "note"), pa.string())
+    kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
+    return pa.schema(kinds)
 
 
 def _metric_rows(place: Path) -> "pa.Table":
@@ -150,9 +131,7 @@ def _metric_rows(place: Path) -> "pa.Table":
     import pyarrow as pa
     from pyarrow.json import ParseOptions, ReadOptions, read_json
 
-    kinds = dict.fromkeys((*TEXT_COLUMNS, *_OPTIONAL, "note"), pa.string())
-    kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
-    schema = pa.schema(kinds)
+    schema = _schema()
     bodies = [body for body in _read_verified_lines(place) if _is_metric_row(body)]
     if not bodies:
         trained = rows_of_stored_training(RunFolder(place.parent))

@@ -73,8 +73,8 @@ def test_a_plot_selects_a_request_by_the_words_that_it_shows():
 
 def test_an_epsilon_that_grows_with_the_request_is_not_blamed_on_training(groups):
     caption = groups.plot(name="privacy-utility").caption
-    assert "its points share the settings of training" in caption
-    assert "try a wider" not in caption
+    assert caption.endswith("also differ in the forget set.")
+    assert "flat" not in caption
 
 
 def test_figures_name_the_component_that_lacks_an_axis():

@@ -1,4 +1,4 @@
-"""A sweep's view and figures say why a line is flat in epsilon."""
+"""A sweep's figures give the noise of a line that is flat in epsilon."""
 
 from dataclasses import replace
 
@@ -7,7 +7,10 @@ from matplotlib.text import Text
 from results.made_sweep import claimed, make_sweep, row
 
 from dfl_unlearn import Sweep, SweepView, plot
+from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.reporting.plots.paper.layout import clipped_or_overlapping_labels
+from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
+from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
 
 EPSILON = "unlearning.0.epsilon"
 AXES = {"topology.use": ["ring", "star", "path"], EPSILON: [1.0, 2.0]}
@@ -32,22 +35,16 @@ def view_of(root, protocols, score=lambda point: 0.9, certificate=claimed, **mor
 
 
 @pytest.mark.parametrize(
-    ("protocol", "score", "certificate", "reason"),
-    [
-        ("newton-fisher", 0.9, claimed, "up to 0.1) is too small"),
-        ("newton-fisher", 0.1, claimed, "ruined at every ε"),
-        ("newton-fisher", 0.9, lambda _: claimed(1.0), "the same ε in every case"),
-        ("rr-du", 0.9, claimed, "trains on the retain set after adding noise"),
-        ("rr-du", 0.9, noiseless, "adds no noise"),
-        ("fine-tune", 0.9, lambda _: None, "have no ε"),
-    ],
+    ("certificate", "is_noted"),
+    [(claimed, True), (noiseless, False), (lambda _: claimed(1.0), False)],
 )
-def test_the_view_gives_the_reason(tmp_path, protocol, score, certificate, reason):
-    view = view_of(tmp_path, [protocol], lambda _: score, certificate)
-    for text in (" ".join(str(view).split()), view._repr_html_()):
-        assert text.count(f"{protocol} is flat in ε: ") == 1
-        assert reason in text
-        assert f"{100 * score:.1f}" in text
+def test_a_line_is_called_flat_only_if_its_noise_varies(
+    tmp_path, certificate, is_noted
+):
+    view = view_of(tmp_path, ["rr-du"], certificate=certificate)
+    curves = grouped((line.group[0][0], line) for line in SweepLines(view).utility)
+    notes = list(flat_line_notes(curves.values()))
+    assert ["up to 0.1," in note for note in notes] == [True] * is_noted
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ from results.made_sweep import make_sweep
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, SimulationConfig, benchmark
 from dfl_unlearn.errors import StoreCorruptError
-from dfl_unlearn.reporting.results.figure_data.sweep_comparison import selected_blocks
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import selected_blocks
 from dfl_unlearn.reporting.results.study_names import StudyNames
 
 PLAIN = {"converge": False}  # otherwise the settings depend on the data
@@ -141,7 +141,7 @@ def test_a_fault_is_found_by_its_kind_wherever_it_stands():
     configs = [{"rounds": 2, "faults": dfl.FaultPlan(models=plan)} for plan in plans]
     result = benchmark(config=configs, **STUDY)
     assert result.to_frame()["loss-rate"].tolist() == [0.1, 0.4]
-    for key in ("loss-rate", "p", "training.faults.models.1.p"):
+    for key in ("loss-rate", "p"):
         (block,) = selected_blocks(result, {key: 0.4})
         assert block.title.endswith("loss rate=0.4")
         (line,) = SweepLines(result.view, {key: 0.4}).utility

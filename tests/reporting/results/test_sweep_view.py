@@ -12,6 +12,7 @@ from results.made_sweep import claimed, complete, make_case, make_sweep, per_pee
 
 from dfl_unlearn._core.files.checksummed_lines import encode_line
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.reporting.results.sweep_cases import topology_family
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILONS = [0.5, 2.0]
@@ -60,9 +61,6 @@ def test_mean_spread_and_count_are_those_of_the_seeds(root):
     assert line["mean"] == pytest.approx(statistics.mean(networks), rel=1e-12)
     assert line["spread"] == pytest.approx(statistics.stdev(networks), rel=1e-12)
     assert (line["count"], line["asked"], line["how"]) == (3, 3, "mean")
-    assert line["worst"] == pytest.approx(0.6)
-    assert line["peer_spread"] == pytest.approx((0.1 + 0.05 + 0.0) / 3)
-    assert line["peer_worst"] == 0.5
     other = only(summary, **{"unlearning.0.epsilon": 2.0})
     assert other["mean"] == pytest.approx((0.95 + 0.8 + 0.9) / 3, rel=1e-12)
 
@@ -153,8 +151,6 @@ def test_one_seed_says_what_the_table_of_its_run_says(tmp_path):
     for wanted in view.table.summary():
         line = only(summary, metric=wanted.metric, world="after")
         assert line["mean"] == wanted.after
-        assert line["peer_spread"] == pytest.approx(wanted.spread, rel=1e-12)
-        assert line["peer_worst"] == wanted.worst
         assert only(summary, metric=wanted.metric, world="before")["mean"] == (
             wanted.before
         )
@@ -175,25 +171,7 @@ def test_against_the_twin_the_worst_peer_is_farthest_from_zero(
         return per_peer(metric, values, set="", unit="fraction", world="after")
 
     view = SweepView.open(make_sweep(tmp_path / "one", {}, rows, seeds=(0,)))
-    assert only(view.summary())["peer_worst"] == worst
     assert [summary.worst for summary in view.table.summary()] == [worst]
-
-
-@pytest.mark.parametrize("after", [0.2, 0.9])
-def test_on_the_forget_set_the_worst_seed_is_farthest_from_its_own_retraining(
-    tmp_path, after
-):
-    reference = {0: 0.5, 1: after, 2: 0.5}
-
-    def rows(point, seed):
-        value = after if seed else 0.55
-        return [
-            row("forget-accuracy", v, set="forget", world=world)
-            for world, v in (("after", value), ("reference", reference[seed]))
-        ]
-
-    root = make_sweep(tmp_path / "made", {"training.rounds": [10]}, rows)
-    assert only(SweepView.open(root).summary(), world="after")["worst"] == after
 
 
 def test_a_value_that_is_not_finite_is_no_value(tmp_path):
@@ -376,15 +354,13 @@ def test_axes_that_are_tables_and_lists_become_cells(tmp_path):
     assert list(summary["count"]) == [3, 3]
 
 
-def test_networks_name_their_family_and_size(tmp_path):
+def test_a_network_from_a_file_has_the_family_of_its_stem(tmp_path):
     def config(point, seed):
         return {"topology": {"use": point["topology.use"], "n": 2}}
 
     axes = {"topology.use": ["ring", "mine/office.graphml"]}
     root = make_sweep(tmp_path / "made", axes, accuracies_of, seeds=(0,), config=config)
-    networks = SweepView.open(root).networks
-    assert list(networks["family"]) == ["ring", "office"]
-    assert list(networks["peers"]) == [2, 2]
+    assert [*map(topology_family, SweepView.open(root).cases)] == ["ring", "office"]
 
 
 def test_reading_writes_nothing(root):
@@ -443,7 +419,5 @@ def test_infinite_values_are_told_beside_the_mean_that_leaves_them_out(tmp_path)
 
     view = SweepView.open(make_sweep(tmp_path / "made", {}, fronts))
     line = only(view.summary())
-    assert (line["mean"], line["count"], line["worst"]) == (4.5, 2, math.inf)
+    assert (line["mean"], line["count"]) == (4.5, 2)
     assert line["note"] == "infinite in 1 of 3 seeds"
-    assert line["peer_worst"] == math.inf
-    assert line["peer_spread"] == (1.5 + 2.0) / 2  # of the seeds that have one

@@ -47,8 +47,7 @@ def test_tables_say_what_the_view_says(root):
     view = SweepView.open(root)
     view.write_tables()
     summary = pd.read_parquet(root / "table.parquet")
-    # The files have the column only if it says more than the claim.
-    pd.testing.assert_frame_equal(summary, view.summary().drop(columns="guarantee"))
+    pd.testing.assert_frame_equal(summary, view.summary())
     pd.testing.assert_frame_equal(pd.read_parquet(root / "rows.parquet"), view.frame)
     read = pd.read_csv(root / "table.csv", keep_default_na=False, na_values=["nan"])
     pd.testing.assert_frame_equal(

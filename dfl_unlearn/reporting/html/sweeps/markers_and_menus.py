@@ -7,8 +7,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.reporting.html.document import select_element
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SeedStatistics
 
 COLOURS = tuple(
     f"var(--{name})"
@@ -54,7 +54,7 @@ def format_accuracy_or_error(value: float, unit: str) -> str:
     return percent(value) if unit == "fraction" else f"{value:.4g}"
 
 
-def format_over_seeds(value: SeedStatistics, unit: str = "fraction") -> str:
+def format_over_seeds(value: Cell, unit: str = "fraction") -> str:
     """Format a score with its standard deviation and number of seeds."""
     mean = format_accuracy_or_error(value.mean, unit)
     if value.spread is None:

@@ -137,8 +137,8 @@ def _label(curve: SweepCurve) -> str:
 
 def _hover(name: str, line: SummaryLine) -> str:
     value = line.worlds["after"]
-    lacking = f"only {value.count} of {value.asked} seeds"
-    seeds = "" if value.count == value.asked else lacking
+    lacking = f"only {value.count} of {line.asked} seeds"
+    seeds = "" if value.count == line.asked else lacking
     return plotly_lines(
         name, format_over_seeds(value, line.unit), format_guarantee(line.claim), seeds
     )

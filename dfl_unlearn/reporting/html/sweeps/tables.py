@@ -17,13 +17,10 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_table_number
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    SeedStatistics,
-    SummaryLine,
-    SweepLines,
-)
-from dfl_unlearn.reporting.results.sweep_view import Case
+from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, SweepLines
+from dfl_unlearn.reporting.results.sweep_cases import Case
 
 MOST_LINES = 5000
 MOST_CASES = 1000
@@ -80,12 +77,10 @@ def _render_summary(
         "after",
         "retrained",
         "± over seeds",
-        "worst seed",
-        "worst peer",
         "unit",
         "seeds",
     ]
-    first = len(head) - 8
+    first = len(head) - 6
     rows = [_summary_row(sweep, line, requests) for line in lines]
     where = ", ".join(f"{folder.name}/table.csv" for folder in sweep.view.folders)
     more = (
@@ -99,7 +94,7 @@ def _render_summary(
         "For epsilon, which is a bound, the maximum is shown. ± is the sample "
         "standard deviation over seeds of the value after the request." + more,
     )
-    numbers = [*range(first, first + 6), len(head) - 1]
+    numbers = [*range(first, first + 4), len(head) - 1]
     table = _filterable("summary-table", h.table("", head, rows, numbers))
     if len(rows) > OPEN:
         table = h.collapsible(f"Show {len(rows):,} rows", table)
@@ -179,23 +174,21 @@ def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[o
         line.set,
         *(_format_mean(line, line.worlds.get(world)) for world in WORLDS),
         "-" if after is None else format_table_number(after.spread, line.unit),
-        "-" if after is None else format_table_number(after.worst, line.unit),
-        "-" if after is None else format_table_number(after.peer_worst, line.unit),
         line.unit,
-        "0" if shown is None else _format_seed_count(shown),
+        "0" if shown is None else _format_seed_count(shown, line.asked),
     ]
 
 
-def _format_mean(line: SummaryLine, value: SeedStatistics | None) -> str:
+def _format_mean(line: SummaryLine, value: Cell | None) -> str:
     if value is None:
-        return line.note or "-"
+        return "-"
     return format_table_number(value.mean, line.unit)
 
 
-def _format_seed_count(value: SeedStatistics) -> str:
-    if value.count >= value.asked:
+def _format_seed_count(value: Cell, asked: int) -> str:
+    if value.count >= asked:
         return str(value.count)
-    return f"{value.count} of {value.asked}"
+    return f"{value.count} of {asked}"
 
 
 def _metrics_within_line_limit(

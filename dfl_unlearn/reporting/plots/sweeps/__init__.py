@@ -38,6 +38,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     short_names,
     with_full_names,
 )
+from dfl_unlearn.reporting.results.sweep_cases import shown
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 __all__ = [
@@ -169,12 +170,12 @@ def _full_names(view: SweepView, axes: Sequence[str], count: int) -> list[str]:
 
 
 def _varying_axes(view: SweepView) -> list[str]:
-    summary = view.summary()
-    return [axis for axis in view.axes if summary[axis].nunique(dropna=False) > 1]
+    points = [case.point for case in view.cases if case.status == "done"]
+    return [x for x in view.axes if len({shown(point[x]) for point in points}) > 1]
 
 
 def _utility_metrics(view: SweepView) -> list[str]:
-    measured = set(view.summary().dropna(subset="mean")["metric"])
+    measured = {x for result in view.point_results for _, x in result.measured}
     return [metric for metric in UTILITY if metric in measured]
 
 

@@ -50,11 +50,10 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
     selected_blocks,
-    table_styles,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mode_words
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import GREY, INK
@@ -127,7 +126,7 @@ def sweep_comparison(
         margin=left,
     )
     add_height(figure, 0 if stacked else below)
-    styles, keys = table_styles(table), dict[str, Line2D]()
+    styles, keys = table.styles, dict[str, Line2D]()
     for k, axes in enumerate(panels):
         if k % each >= len(shown):
             axes.set_axis_off()

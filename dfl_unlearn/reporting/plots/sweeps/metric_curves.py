@@ -49,7 +49,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     overlay_along,
     protocol_curves_along_axis,
     shown_lines,
-    varied_along_lines,
+    varied_along,
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -86,10 +86,10 @@ def axis_lines(
     scale, layers = protocol_curves_along_axis(sweep, metric, axis, overlay)
     grid = draw_curve_panels(figure, sweep, layers, scale, overlay=overlay, bands=bands)
     _add_caption(figure, grid, sweep, metric, [axis])
+    curves = [c.lines for layer in layers for c in layer.curves if c.x]
     if not scale.is_stated:
-        add_caption(figure, varied_along_lines(sweep, layers))
+        add_caption(figure, varied_along(sweep, curves))
     if scale.is_epsilon:
-        curves = (c.lines for layer in layers for c in layer.curves if c.x)
         add_caption(figure, *flat_line_notes(curves))
 
 

@@ -6,19 +6,19 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import add_caption
 from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
-from dfl_unlearn.reporting.results.figure_data.epsilon_settings import overlay_setting
-from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import sweep_notes
+from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     Where,
     overlay_column,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import varied_along
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     MOST_PANELS,
     epsilon_scale,
+    overlay_setting,
     panels_with_epsilon,
     utility_vs_epsilon_panels,
-    varied_along,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -39,8 +39,8 @@ def privacy_utility(
     changes the results gets one panel per value, each with its own original and
     retrained accuracy, and no line joins points that differ in one. If no setting
     states epsilon or the noise, curves follow the first that changes epsilon, such as
-    the rounds. ``overlay`` and ``bands`` are as for ``axis_lines``. The caption says
-    why a line is flat.
+    the rounds. ``overlay`` and ``bands`` are as for ``axis_lines``. The caption
+    gives the noise of a line that is flat.
 
     Raises:
         InvalidArgumentError: If ``overlay`` is no axis, or has more than six values.
@@ -79,5 +79,9 @@ def privacy_utility(
     )
     score = panels[0].first.metric.replace("-", " ").capitalize()
     shown = f"{score} against the {scale.name}."
-    add_caption(figure, shown, *varied_along(sweep, panels), *sweep_notes(sweep))
+    results = (own for panel in panels for own in panel.lines_by_protocol.values())
+    curves = [
+        x for own in results if (x := [p for p in own if p.claim.plottable_epsilon])
+    ]
+    add_caption(figure, shown, varied_along(sweep, curves), *flat_line_notes(curves))
     add_caption(figure, *sweep.caveats(sweep.utility))

@@ -14,8 +14,10 @@ from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS, Column
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
-from dfl_unlearn.reporting.results.figure_data.sweep_comparison import selected_blocks
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
+    selected_blocks,
+)
 
 CHEAPEST = 1e-3
 """Results that cost less are drawn here, since the axis is logarithmic."""

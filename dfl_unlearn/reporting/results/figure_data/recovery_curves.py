@@ -17,11 +17,10 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     check_metrics,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
     selected_blocks,
-    table_styles,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.merged_trials import cells_by_round
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
@@ -113,7 +112,7 @@ def recovery_of_sweep(
     """Return the panels of a sweep, whose curves average the runs of its rows."""
     if not any(trial.recovery for block in table.blocks for trial in block.trials):
         return []
-    panels, styles = [], table_styles(table)
+    panels, styles = [], table.styles
     for block, metric in product(selected_blocks(table, where), METRICS):
         lines = tuple(
             _line_of_row(row, styles[row.method], cells)

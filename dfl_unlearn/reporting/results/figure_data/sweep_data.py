@@ -5,11 +5,12 @@ for the original, unlearned and retrained model, and one guarantee for all seeds
 """
 
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.wording import counted
@@ -22,7 +23,6 @@ from dfl_unlearn.accounting.guarantee_statement import (
 from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
-from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
@@ -30,7 +30,10 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    axis_value_text,
+    protocols_at_plan_index,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     Where,
     matching,
@@ -42,13 +45,12 @@ from dfl_unlearn.reporting.results.influence_notes import (
 )
 from dfl_unlearn.reporting.results.point_results import PointResult
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
+from dfl_unlearn.reporting.results.sweep_cases import Case, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
-from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.cost import TIME
-
-if TYPE_CHECKING:
-    import pandas as pd
 
 UTILITY = ("test-accuracy", "test-mse", "test-metric", "test-loss")
 """The test scores, one for each value of ``TrainedRun.score``."""
@@ -64,57 +66,19 @@ Group = tuple[Place, str, str]
 
 
 @dataclass(frozen=True, kw_only=True)
-class SeedStatistics:
-    """Statistics of a quantity over the seeds of a point.
-
-    Attributes:
-        mean: Mean over the seeds, or the maximum for a bound such as epsilon.
-        spread: Sample standard deviation; None for fewer than two seeds.
-        worst: Value of the worst seed, or None.
-        count: Number of seeds with a finite value.
-        asked: Number of seeds requested.
-        peer_worst: Value of the worst peer over all seeds, or None.
-    """
-
-    mean: float
-    spread: float | None
-    worst: float | None = None
-    count: int
-    asked: int
-    peer_worst: float | None = None
-
-    @classmethod
-    def of(cls, cell: Cell) -> "SeedStatistics":
-        """Return the statistics of a cell."""
-        spread = _finite_or_none(cell.std)
-        return cls(mean=cell.mean, spread=spread, count=cell.count, asked=cell.total)
-
-    @classmethod
-    def from_summary(cls, row: Mapping[Any, Any]) -> "SeedStatistics":
-        """Return the statistics in a row of ``SweepView.summary``."""
-        return cls(
-            mean=row["mean"],
-            spread=_finite_or_none(row["spread"]),
-            worst=_finite_or_none(row["worst"]),
-            count=row["count"],
-            asked=row["asked"],
-            peer_worst=_finite_or_none(row["peer_worst"]),
-        )
-
-
-@dataclass(frozen=True, kw_only=True)
 class SummaryLine:
     """One metric of one protocol at one point: before, after and retrained.
 
     Attributes:
         group: Point, protocol and request.
-        setting: The same as a mapping: ``sweep``, the axes, ``protocol``, ``request``.
+        setting: The same as a mapping, with ``sweep`` and the dimensions too; a
+            value that it lacks is "".
         claim: The guarantee after the request.
         metric: Registered name.
         set: The data it is measured on, or "".
         unit: Unit of the values.
-        worlds: The values under ``before``, ``after`` and ``reference``, if present.
-        note: Why values are withheld, or "".
+        worlds: The cells under ``before``, ``after`` and ``reference``, if finite.
+        asked: The number of seeds that were asked for.
         influence_mode: The modes behind a metric of influence, or "".
         name: The user's name for the protocol, or else its label.
     """
@@ -125,13 +89,13 @@ class SummaryLine:
     metric: str
     set: str
     unit: str
-    worlds: Mapping[World, SeedStatistics]
-    note: str
+    worlds: Mapping[World, Cell]
+    asked: int
     name: str
     influence_mode: str = ""
 
     @property
-    def after(self) -> SeedStatistics | None:
+    def after(self) -> Cell | None:
         """The value after the request."""
         return self.worlds.get("after")
 
@@ -160,7 +124,7 @@ class SweepCurve:
         return common_name(self.lines)
 
     @property
-    def values(self) -> list[SeedStatistics]:
+    def values(self) -> list[Cell]:
         """One value per line."""
         return [line.worlds[self.world] for line in self.lines]
 
@@ -214,17 +178,6 @@ class SweepLines:
         return tuple(self.view.names.titles.get(axis, axis) for axis in self.axes)
 
     @cached_property
-    def _texts(self) -> dict[str, Mapping[Any, str]]:
-        return {axis: self.view.names.in_figures(axis) for axis in self.view.axes}
-
-    @cached_property
-    def _given_methods(self) -> dict[Place, dict[str, str]]:
-        places = self.points_by_case
-        return {
-            places[c.name]: self.view.names.given_methods(c) for c in self.view.cases
-        }
-
-    @cached_property
     def setting_axes(self) -> tuple[int, ...]:
         """Indices of the axes whose values get their own panels in reports.
 
@@ -264,6 +217,25 @@ class SweepLines:
             for name in self._further_columns
         }
 
+    def path(self, name: str) -> str:
+        """Return the dotted path of an axis or a dimension."""
+        return self.dimensions[name].path if name in self.dimensions else name
+
+    def parts_of(self, *axes: str) -> list[str]:
+        """Return the dimensions of each axis of whole tables, or else the axis."""
+        parts = grouped((one.axis, name) for name, one in self.dimensions.items())
+        return [name for axis in axes for name in parts.get(axis, [axis])]
+
+    def is_of_others(self, name: str, protocol: str) -> bool:
+        """Return whether a setting concerns only other protocols."""
+        names: set[str] = set()
+        for field in self.path(name).split(","):
+            keys = field.strip().split(".")
+            if len(keys) < 3 or keys[0] != "unlearning" or not keys[1].isdecimal():
+                return False
+            names.update(protocols_at_plan_index(int(keys[1]), self.view.plans))
+        return bool(names) and re.split("[ .]", protocol)[0] not in names
+
     @cached_property
     def _further_columns(self) -> list[str]:
         known = {*self.axes, "request", *(d.name for d in self.view.dimensions)}
@@ -294,33 +266,16 @@ class SweepLines:
             for name, column in frame.items()
         }
 
-    def expanded(self, line: SummaryLine) -> SummaryLine:
-        """Return a line whose ``setting`` also has the dimensions, "" where absent."""
-        more = self._dimension_values[line.group[0]]
-        for name in self._further_columns:
-            value = _builtin_axis_value(self.frame_columns[name][line.group])
-            more = more | {name: "" if value == math.inf else value}
-        return replace(line, setting={**line.setting, **more})
-
-    @cached_property
-    def _dimension_values(self) -> dict[Place, dict[str, Any]]:
-        cases = grouped((place, case) for case, place in self.points_by_case.items())
-        return {
-            place: {
-                name: _builtin_axis_value(self.view.names.value_in(dimension, own))
-                for name, dimension in self.dimensions.items()
-                if name not in self._further_columns
-            }
-            for place, own in cases.items()
-        }
-
     @cached_property
     def points_by_case(self) -> Mapping[str, Place]:
         """The point of each case, by case name."""
-        frame = self.view.case_frame.assign(sweep=self.view.sweeps)
-        return dict(
-            zip(frame["case"].tolist(), self._points_of_rows(frame), strict=True)
-        )
+        names = {axis: self.view.names.in_figures(axis) for axis in self.view.axes}
+        points = {}
+        for case, sweep in zip(self.view.cases, self.view.sweeps, strict=True):
+            cells = {axis: _or_blank(shown(x)) for axis, x in case.point.items()}
+            values = {axis: names[axis].get(x, x) for axis, x in cells.items()}
+            points[case.name] = tuple(values.get(axis, sweep) for axis in self.axes)
+        return points
 
     def case_texts(self, case: Case) -> list[str]:
         """Return a case's table cells: its sweep, if joined, and its point."""
@@ -337,43 +292,33 @@ class SweepLines:
 
     @cached_property
     def lines(self) -> tuple[SummaryLine, ...]:
-        """The lines that ``where`` selects, in the order of the summary."""
-        where = with_full_names(self.view, self.where)
+        """The lines that ``where`` selects, in the order of the cases."""
         lines = self._all_lines
-        if where.keys() - {*self.axes, "protocol", "request"}:
-            lines = tuple(map(self.expanded, lines))
-        wanted = where.get("protocol", ())
-        wanted = wanted if isinstance(wanted, list | tuple) else [wanted]
-        settings = [
-            {**line.setting, "protocol": line.name}
-            if line.name in wanted
-            else line.setting
-            for line in lines
-        ]
-        kept = matching(self.view, settings, where)
-        return tuple(compress(self._all_lines, kept))
+        settings, names = [x.setting for x in lines], [x.name for x in lines]
+        where = with_full_names(self.view, self.where)
+        return tuple(compress(lines, matching(self.view, settings, where, names)))
 
     def lines_of_column(self, name: str) -> list[SummaryLine]:
         """Return lines for a numeric column of the frame that is no measured metric."""
-        by_case = next((d.values for d in self.view.dimensions if d.name == name), {})
         unit = info_of(registry.get(name)).unit if name in registry else ""
-        lines = []
-        for group, line in {line.group: line for line in self.lines}.items():
-            result = self.results[group]
-            row = result.rows["after"]
-            cell = row.cells.get(name) or row.facts.get(name)
-            if cell is None:
-                values: list[Any] = [self.frame_columns.get(name, {}).get(group)]
-                if by_case:
-                    values = [by_case.get(trial.case.name) for trial in result.trials]
-                cell = Cell.of([x for x in values if type(x) in (int, float)])
-                if not by_case:  # the value already stands for all runs
-                    cell = replace(cell, count=row.runs, total=row.runs)
-            if math.isfinite(cell.mean):
-                blank = replace(line, metric=name, set="", note="", influence_mode="")
-                after = SeedStatistics.of(cell)
-                lines.append(replace(blank, unit=unit, worlds={"after": after}))
-        return lines
+        column: Any = {"metric": name, "unit": unit, "set": "", "influence_mode": ""}
+        return [
+            replace(line, worlds={"after": cell}, **column)
+            for group, line in {line.group: line for line in self.lines}.items()
+            if math.isfinite((cell := self._cell_of_column(name, group)).mean)
+        ]
+
+    def _cell_of_column(self, name: str, group: Group) -> Cell:
+        result = self.results[group]
+        row = result.rows["after"]
+        if cell := row.cells.get(name) or row.facts.get(name):
+            return cell
+        for dimension in self.view.dimensions:
+            if dimension.name == name and dimension.is_number:
+                return dimension.cell(trial.case.name for trial in result.trials)
+        value = self.frame_columns.get(name, {}).get(group, "")
+        mean = value if type(value) in (int, float) else math.nan
+        return Cell(mean=mean, std=math.nan, count=row.runs, total=row.runs)
 
     def bound_remark(self, metric: str, groups: Iterable[Group]) -> str:
         """Return a suffix for a label if any of these values is only a lower bound."""
@@ -419,33 +364,38 @@ class SweepLines:
 
     @cached_property
     def _all_lines(self) -> tuple[SummaryLine, ...]:
+        cases = grouped((place, case) for case, place in self.points_by_case.items())
         return tuple(
-            self._line(group, own)
-            for group, result in self.results.items()
-            for own in grouped((line["metric"], line) for line in result.lines).values()
+            line for group in self.results for line in self._of(group, cases[group[0]])
         )
 
-    def _line(self, group: Group, rows: Sequence[Mapping[Any, Any]]) -> SummaryLine:
-        """Merge the summary's rows of one metric, one for each world."""
-        place, protocol, request = group
-        fixed = {"sweep": self.view.name, "protocol": protocol, "request": request}
-        known = {row["world"]: row for row in rows if math.isfinite(row["mean"])}
-        worlds = {
-            w: SeedStatistics.from_summary(known[w]) for w in WORLDS if w in known
-        }
-        last = rows[-1]
-        return SummaryLine(
-            group=group,
-            setting=fixed | dict(zip(self.axes, place, strict=True)),
-            claim=self.claims[group],
-            metric=last["metric"],
-            set=last["set"],
-            unit=last["unit"],
-            worlds=worlds,
-            note=next((row["note"] for row in reversed(rows) if row["note"]), ""),
-            name=self._given_methods[place].get(protocol, protocol),
-            influence_mode=last[INFLUENCE_MODE],
-        )
+    def _of(self, group: Group, cases: Sequence[str]) -> Iterator[SummaryLine]:
+        """Yield a line for each metric of a result, given the cases of its point."""
+        (place, protocol, request), result = group, self.results[group]
+        setting = {"sweep": self.view.name, "protocol": protocol, "request": request}
+        setting.update(zip(self.axes, place, strict=True))
+        for name, dimension in self.dimensions.items():
+            if name in self._further_columns:
+                value = self.frame_columns[name][group]
+                setting[name] = _or_blank(None if value == math.inf else value)
+            else:
+                setting[name] = _or_blank(self.view.names.value_in(dimension, cases))
+        given = self.view.names.given_methods(result.trials[0].case)
+        kinds = {metric: kind for (_, metric), kind in result.measured.items()}
+        for metric, kind in kinds.items():
+            cells = {w: result.cell(w, metric) for w in WORLDS}
+            yield SummaryLine(
+                group=group,
+                setting=setting,
+                claim=self.claims[group],
+                metric=metric,
+                set=kind.set,
+                unit=kind.unit,
+                worlds={w: x for w, x in cells.items() if math.isfinite(x.mean)},
+                asked=result.asked,
+                name=given.get(protocol, protocol),
+                influence_mode=kind.mode,
+            )
 
     def lines_for_metric(self, metric: str) -> tuple[SummaryLine, ...]:
         """Return the lines that have a value of a metric."""
@@ -466,35 +416,17 @@ class SweepLines:
     @cached_property
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
-        claims = {group: x.rows["after"].combined for group, x in self.results.items()}
-        targets = {
-            k: own[0].training_epsilon for k, own in self.attempts.items() if own
-        }
-        for group, claim in claims.items():
-            if claim.training_epsilon is not None:
-                spent = _finite_or_none(claim.training_epsilon)
-                claims[group] = replace(claim, training_epsilon=spent)
+        targets = {k: x[0].training_epsilon for k, x in self.attempts.items() if x}
         if len(set(targets.values())) == 1 or None in targets.values():
-            return claims  # one axis must not mix two kinds of epsilon
-        return claims | {
-            k: replace(claims[k], training_epsilon=x) for k, x in targets.items()
-        }
-
-    def _points_of_rows(self, frame: "pd.DataFrame") -> list[Place]:
-        """Return the point of every row of a frame with the axes as columns."""
-        columns = []
-        for axis in self.axes:
-            names = self._texts.get(axis, {})
-            cells = map(_builtin_axis_value, frame[axis].tolist())
-            columns.append([names.get(cell, cell) for cell in cells])
-        return list(zip(*columns, strict=True)) if columns else [()] * len(frame)
-
-    @cached_property
-    def networks(self) -> Mapping[Place, tuple[str, int]]:
-        """The topology family and number of peers at each point."""
-        frame = self.view.networks
-        families = zip(frame["family"], frame["peers"].tolist(), strict=True)
-        return dict(zip(self._points_of_rows(frame), families, strict=True))
+            targets = {}  # one axis must not mix two kinds of epsilon
+        claims = {}
+        for group, result in self.results.items():
+            claim = result.rows["after"].combined
+            spent = (
+                None if claim.training_epsilon == math.inf else claim.training_epsilon
+            )
+            claims[group] = replace(claim, training_epsilon=targets.get(group, spent))
+        return claims
 
 
 def common_name(lines: Sequence[SummaryLine]) -> str:
@@ -506,9 +438,9 @@ def common_name(lines: Sequence[SummaryLine]) -> str:
 def other_axes(sweep: SweepLines) -> list[str]:
     """Return all that can tell lines apart; an axis comes after its dimensions."""
     names = ["sweep", "request"]
-    for axis in sweep.view.axes:
-        names += [name for name, d in sweep.dimensions.items() if d.axis == axis]
-        names.append(axis)
+    names += (
+        name for axis in sweep.view.axes for name in (*sweep.parts_of(axis), axis)
+    )
     asked = (name for name in sweep.dimensions if name in sweep.columns)
     return list(dict.fromkeys((*names, *asked)))
 
@@ -522,12 +454,7 @@ def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
     )
 
 
-def _finite_or_none(value: Any) -> float | None:
-    return float(value) if value is not None and math.isfinite(value) else None
-
-
-def _builtin_axis_value(value: Any) -> Any:
-    """Convert a frame's axis value to a built-in type; missing values become ""."""
-    if value is None or (isinstance(value, float) and math.isnan(value)):
-        return ""
-    return value.item() if hasattr(value, "item") else value
+def _or_blank(value: Any) -> Any:
+    """Return a setting's value; "" if it is missing."""
+    is_missing = value is None or (isinstance(value, float) and math.isnan(value))
+    return "" if is_missing else value

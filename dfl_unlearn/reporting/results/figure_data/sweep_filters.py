@@ -1,12 +1,13 @@
 """Selection of a sweep's results by the values of its axes and by protocol."""
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import shortened
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan, shown
@@ -15,7 +16,6 @@ from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 Where = Mapping[str, Any] | None
 """Maps an axis, ``protocol`` or ``request`` to the value or values to show."""
-_FAULT = re.compile(r"(?<=faults\.models\.)[^.]+\.")  # its kind, or its place in a plan
 
 
 def where_with_protocols(where: Where, protocols: Sequence[str]) -> Where:
@@ -24,34 +24,23 @@ def where_with_protocols(where: Where, protocols: Sequence[str]) -> Where:
     return {**(where or {}), "protocol": list(protocols)}
 
 
-def full_axis_name(name: str, axes: Sequence[str]) -> str:
-    """Expand a suffix such as ``epsilon`` to its axis if unique, else return it."""
-    meant = [
-        axis
-        for axis in axes
-        if axis.endswith(f".{name}") or axis in (f"{name}.use", f"{name}.dataset")
-    ]
-    return meant[0] if len(meant) == 1 and name not in axes else name
-
-
 def axis_or_dimension(view: SweepView, name: str) -> str:
     """Return the axis that a name stands for, else the dimension, else the name."""
     if name == "request":
         return _axis_of_requests(view)
-    axis = full_axis_name(name, view.axes)
-    if axis in (*view.axes, "sweep", "protocol"):
-        return axis
-    meant = [d for d in view.dimensions if name in (d.name, d.path)]
-    meant = meant or [
-        d for d in view.dimensions if d.path.removesuffix(".use").endswith(f".{name}")
-    ]
-    meant = meant or [
-        d for d in view.dimensions if _FAULT.sub("", d.path) == _FAULT.sub("", name)
-    ]
-    if len(meant) != 1:
-        axes = [axis for axis in view.axes if setting_word(axis) == name]
-        return axes[0] if len(axes) == 1 and not meant else name
-    return meant[0].path if meant[0].path in view.axes else meant[0].name
+    if name in (*view.axes, "sweep", "protocol"):
+        return name
+    wholes = f"{name}.use", f"{name}.dataset"
+    paths = {d.path: d.path if d.path in view.axes else d.name for d in view.dimensions}
+    for meant in (
+        [axis for axis in view.axes if axis.endswith(f".{name}") or axis in wholes],
+        [paths[d.path] for d in view.dimensions if name in (d.name, d.path)],
+        [paths[x] for x in paths if x.removesuffix(".use").endswith(f".{name}")],
+        [axis for axis in view.axes if setting_word(axis) == name],
+    ):
+        if len(meant) == 1:
+            return meant[0]
+    return name
 
 
 def overlay_column(view: SweepView, name: str | None) -> str | None:
@@ -127,25 +116,27 @@ def _as_in_view(view: SweepView, axis: str, given: Any) -> Any:
 
 
 def matching(
-    view: SweepView, settings: Sequence[Mapping[str, Any]], where: Where
+    view: SweepView,
+    settings: Sequence[Mapping[str, Any]],
+    where: Mapping[str, Any],
+    methods: Sequence[str] = (),
 ) -> list[bool]:
-    """Return which settings pass a filter.
+    """Return which settings pass a filter; ``methods`` are their protocols' names.
 
     Values are compared as they are shown. If none is shown as the wanted one, those
     are selected that have it among their ``aliases``, as ``ring n=8`` has ``ring``.
     """
     kept = [True] * len(settings)
-    for name, given in (where or {}).items() if settings else ():
-        axis = full_axis_name(name, list(settings[0]))
+    for axis, given in where.items() if settings else ():
         if axis not in settings[0]:
             raise InvalidArgumentError(
-                f"where: must name axes, got {validate.safe_repr(name)}; this sweep "
+                f"where: must name axes, got {validate.safe_repr(axis)}; this sweep "
                 f"has {short_names(view, settings[0])}"
             )
         values = [setting[axis] for setting in settings]
         wanted = given if isinstance(given, list | tuple) else [given]
         if axis == "protocol":
-            hits = is_selected(values, wanted)
+            hits = is_selected(values, wanted, methods)
         else:
             word = short_names(view, [axis])
             meant = {x for one in wanted for x in _meant_values(word, one, values)}
@@ -157,6 +148,25 @@ def matching(
             f"{validate.safe_repr(where)}; leave out a condition"
         )
     return kept
+
+
+def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
+    """Return the settings and methods that pass a filter, with their reference rows."""
+    where = with_full_names(table.view, where, keep=["request"])  # a table words these
+    named = [d for d in (table.view.dimensions if where else ()) if d.name in where]
+    settings = [
+        {d.name: block.value(d, row) for d in named}
+        | {**block.setting, "protocol": row.method}
+        for block in table.blocks
+        for row in block.rows
+        if row.world == "after"
+    ]
+    kept, blocks = iter(matching(table.view, settings, where)), []
+    for block in table.blocks:
+        rows = tuple(row for row in block.rows if row.world != "after" or next(kept))
+        if any(row.world == "after" for row in rows):
+            blocks.append(replace(block, rows=rows))
+    return blocks
 
 
 def _meant_values(axis: str, wanted: Any, values: Sequence[Any]) -> list[str]:

@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Place,
-    SeedStatistics,
     SummaryLine,
     SweepLines,
     format_axis_values,
@@ -16,7 +16,8 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     distinguishing_axes,
 )
-from dfl_unlearn.reporting.results.sweep_dimensions import GAP
+from dfl_unlearn.reporting.results.sweep_cases import topology_family
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS
 
 FEWEST = 4
 """Minimum number of topologies for a meaningful rank correlation."""
@@ -32,8 +33,8 @@ class NetworkPoint:
 
     family: str
     peers: int
-    gap: SeedStatistics
-    value: SeedStatistics
+    gap: Cell
+    value: Cell
     setting: str = ""
     influence_mode: str = ""
 
@@ -82,9 +83,12 @@ def spectral_gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
         gaps = _gaps(sweep) if lines else {}
         distinct: dict[object, SummaryLine] = {}
         for line in (line for line in lines if line.group[0] in gaps):
-            place, results = line.group[0], [x.mean for x in line.worlds.values()]
-            network = sweep.networks[place], gaps[place].mean
-            distinct.setdefault((network, _requester(sweep, line), *results), line)
+            # Lines that share a marker are told apart like the lines of one protocol.
+            marker = *_network_and_requester(sweep, line), gaps[line.group[0]].mean
+            named = replace(line, setting={**line.setting, "protocol": marker})
+            distinct.setdefault(
+                (marker, *(x.mean for x in line.worlds.values())), named
+            )
         if points := list(_points(sweep, list(distinct.values()), gaps)):
             panels.append(_build_panel(metric, points, len(distinct)))
     return tuple(panels)
@@ -108,44 +112,36 @@ def describe_correlations(panels: Sequence[GapPanel]) -> str:
     return f"{'; '.join(words).capitalize()}." if words else ""
 
 
-def _gaps(sweep: SweepLines) -> dict[Place, SeedStatistics]:
+def _gaps(sweep: SweepLines) -> dict[Place, Cell]:
     """Return each point's spectral gap over its seeds, named as a metric or not."""
     lines = sweep.lines_for_metric(GAP) or sweep.lines_of_column(GAP)
-    return {
-        line.group[0]: next(iter(line.worlds.values()))
-        for line in sorted(lines, key=_seeds)
-    }
+    cells = [(x.group[0], cell) for x in lines for cell in x.worlds.values()]
+    return dict(sorted(cells, key=lambda pair: pair[1].count))  # the most seeds win
 
 
-def _seeds(line: SummaryLine) -> int:
-    return max(value.count for value in line.worlds.values())
-
-
-def _requester(sweep: SweepLines, line: SummaryLine) -> str:
-    attempts = sweep.attempts.get(line.group, ())
-    stated = attempts[0].stated_requester if attempts else None
-    return "the first owner" if stated is None else f"peer {stated}"
+def _network_and_requester(
+    sweep: SweepLines, line: SummaryLine
+) -> tuple[str, int, str]:
+    trial = sweep.results[line.group].trials[0]
+    sizes = next(one.values for one in sweep.view.dimensions if one.name == PEERS)
+    stated = trial.attempt.stated_requester if trial.attempt else None
+    requester = "the first owner" if stated is None else f"peer {stated}"
+    return topology_family(trial.case), sizes.get(trial.case.name, 0), requester
 
 
 def _points(
-    sweep: SweepLines, lines: list[SummaryLine], gaps: Mapping[Place, SeedStatistics]
+    sweep: SweepLines, lines: list[SummaryLine], gaps: Mapping[Place, Cell]
 ) -> Iterator[NetworkPoint]:
     """Yield the point of each line that has a value in every seed."""
-    named = []
-    for line in map(sweep.expanded, lines):
-        place = line.group[0]
-        drawn = sweep.networks[place], gaps[place].mean, _requester(sweep, line)
-        named.append(replace(line, setting={**line.setting, "protocol": drawn}))
-    by = distinguishing_axes(named, [], other_axes(sweep))
-    for line in named:
-        place, value = line.group[0], next(iter(line.worlds.values()), None)
-        if value is None or value.count < gaps[place].count:
+    by = distinguishing_axes(lines, [], other_axes(sweep))
+    for line in lines:
+        gap, value = gaps[line.group[0]], next(iter(line.worlds.values()), None)
+        if value is None or value.count < gap.count:
             continue
+        family, peers, requester, _ = line.setting["protocol"]
         rest = format_axis_values(map(sweep.axis_name, by), map(line.setting.get, by))
-        setting = ", ".join(filter(None, (_requester(sweep, line), rest)))
-        yield NetworkPoint(
-            *sweep.networks[place], gaps[place], value, setting, line.influence_mode
-        )
+        setting = ", ".join(filter(None, (requester, rest)))
+        yield NetworkPoint(family, peers, gap, value, setting, line.influence_mode)
 
 
 def _build_panel(metric: str, points: Sequence[NetworkPoint], asked: int) -> GapPanel:

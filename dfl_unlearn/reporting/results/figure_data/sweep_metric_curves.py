@@ -16,9 +16,6 @@ from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.epsilon_settings import (
-    settings_besides_epsilon,
-)
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
@@ -87,7 +84,7 @@ def protocol_curves_along_axis(
     by += distinguishing_axes(lines, [*along, *by], other_axes(sweep))
     by += _in_place_of_absent(sweep, lines, by, along)
     layers = []
-    for values, members in _panels(sweep, lines, levels, by).items():
+    for values, members in grouped_in_panels(sweep, lines, levels, by).items():
         own = [line for line in members if not _lacks(sweep, line, axis)]
         setting = dict(zip(by, values, strict=True))
         curves = []
@@ -108,17 +105,17 @@ def protocol_curves_along_axis(
     return scale, layers
 
 
-def varied_along_lines(sweep: SweepLines, layers: Iterable[CurveLayer]) -> str:
-    """Return a sentence on what differs along a line besides its axis, or ""."""
+def varied_along(sweep: SweepLines, curves: Iterable[Sequence[SummaryLine]]) -> str:
+    """Return a sentence on the settings that differ along some curves, or ""."""
     names = dict.fromkeys(
         sweep.axis_name(name)
-        for layer in layers
-        for curve in layer.curves
-        for name in settings_besides_epsilon(sweep, curve.lines)
+        for lines in curves
+        for name in sweep.parts_of(*sweep.view.axes)
+        if len({line.setting[name] for line in lines}) > 1
+        and not varies_epsilon(sweep.path(name))
+        and not sweep.is_of_others(name, lines[0].group[1])
     )
-    if not names:
-        return ""
-    return f"The points of a line differ in the {join_names(list(names))}."
+    return f"The points also differ in the {join_names([*names])}." if names else ""
 
 
 def overlay_along(sweep: SweepLines, name: str, axis: str) -> str:
@@ -200,11 +197,10 @@ def _varied_along(sweep: SweepLines, lines: list[SummaryLine], axis: str) -> lis
     if axis != GAP:
         return [axis]
     size = PEERS if PEERS in sweep.dimensions else "topology.n"
-    paths = {name: d.path for name, d in sweep.dimensions.items()}
     shapes = [
         name
         for name in other_axes(sweep)
-        if paths.get(name, name).startswith("topology.") and name != size
+        if sweep.path(name).startswith("topology.") and name != size
     ]
     return shapes if len(_group_by(lines, shapes)) > 1 else [size]
 
@@ -230,7 +226,7 @@ def _in_place_of_absent(
     ]
 
 
-def _panels(
+def grouped_in_panels(
     sweep: SweepLines,
     lines: list[SummaryLine],
     levels: list[SummaryLine],
@@ -337,9 +333,8 @@ def shown_lines(
                 f"give one of the numbers {', '.join(_numeric_columns(sweep))}"
             )
     lines = [line for line in sweep.lines if line.metric == metric]
-    lines = list(map(sweep.expanded, lines or sweep.lines_of_column(metric)))
-    paths = (sweep.dimensions[a].path if a in sweep.dimensions else a for a in axes)
-    is_over_protocols = any(path.startswith("unlearning") for path in paths)
+    lines = lines or sweep.lines_of_column(metric)
+    is_over_protocols = any(sweep.path(x).startswith("unlearning") for x in axes)
     if metric in INFLUENCE_METRICS and not is_over_protocols:
         lines = [
             replace(line, setting={**line.setting, "protocol": ""})

@@ -4,23 +4,20 @@ Only the setting that chooses epsilon varies along a curve. Any other setting th
 changes a protocol's results gets one panel per value.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
 import numpy as np
 
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Series,
-    horizontal_line,
-)
+from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.epsilon_settings import (
-    EpsilonSettings,
-    settings_besides_epsilon,
-)
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
@@ -29,10 +26,17 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     common_name,
     other_axes,
 )
-from dfl_unlearn.reporting.results.table_notes import join_names
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    axis_or_dimension,
+    short_names,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+    grouped_in_panels,
+)
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""
+_NOISE = (".noise_multiplier", ".noise_std")
 
 
 class PrivacyPanel(CurveLayer):
@@ -66,32 +70,24 @@ class PrivacyPanel(CurveLayer):
         line follows the values. A private-training baseline has no reference line,
         because its retraining has the same noise.
         """
-        words = "retrained" if world == "reference" else world
-        paths, ends = [], (self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3)
-        levels: dict[float, list[str]] = {}
+        words, ends = (
+            REFERENCES[world],
+            (self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3),
+        )
+        paths: dict[tuple[tuple[float, float], ...], str] = {}
         for name, lines in self.lines_by_protocol.items():
-            if lines[0].group[1].startswith(BASELINES):
-                continue
-            lines = [line for line in lines if world in line.worlds]
-            means = [float(f"{line.worlds[world].mean:.6g}") for line in lines]
-            x = [line.claim.plottable_epsilon for line in lines]
-            if self.is_over_training and lines:  # all protocols share each training
-                return [Series(words, *np.array([x, means]))]
-            if len(set(means)) == 1:
-                levels.setdefault(means[0], []).append(name)
-            elif lines and len(set(x) - {None}) == len(lines):
-                paths.append(
-                    Series(f"{words} ({name}, by epsilon)", *np.array([x, means]))
-                )
-        alone = len(levels) + len(paths) == 1
-        for mean, (first, *rest) in levels.items():
-            whose = " and ".join(
-                [first, *([f"{len(rest)} more"] if rest[1:] else rest)]
-            )
-            paths.append(
-                horizontal_line(words if alone else f"{words} ({whose})", mean, ends)
-            )
-        return paths
+            known = [line for line in lines if world in line.worlds]
+            means = [float(f"{line.worlds[world].mean:.6g}") for line in known]
+            points = zip(map(_epsilon, known), means, strict=True)
+            path = tuple(point for point in points if point[0] < np.inf)
+            if len(set(means)) == 1 and not self.is_over_training:
+                path = tuple((end, means[0]) for end in ends)
+            if path and not lines[0].group[1].startswith(BASELINES):
+                paths.setdefault(path, name)
+        return [
+            Series(words if len(paths) == 1 else f"{words} ({name})", *np.array(path).T)
+            for path, name in paths.items()
+        ]
 
 
 def panels_with_epsilon(panels: Sequence[PrivacyPanel]) -> list[PrivacyPanel]:
@@ -128,71 +124,99 @@ def utility_vs_epsilon_panels(
 
     The values of the setting ``overlay`` get their own panels even if they agree.
     """
-    measured = (sweep.expanded(line) for line in sweep.utility if line.after)
-    series = grouped((line.group[1:], line) for line in measured)
-    if not series:
-        return ()
-    # Only curves define panels; results without an epsilon join their setting's.
-    varied = {
-        key: EpsilonSettings.of(sweep, lines, overlay)
-        for key, lines in series.items()
-        if any(line.claim.plottable_epsilon is not None for line in lines)
-    }
-    apart = {name for one in varied.values() for name in one.apart}
-    chosen = [name for name in other_axes(sweep) if name in apart]
-    defining = [key for key, one in varied.items() if apart == {*one.apart}] or varied
-    settings = dict.fromkeys(
-        tuple(line.setting[name] for name in chosen)
-        for key in defining
-        for line in series[key]
-        if line.claim.plottable_epsilon is not None
-    )
-    if len(settings) > MOST_PANELS or not settings:
-        chosen, settings = [], {(): None}
-    panels = []
+    lines = [line for line in sweep.utility if line.after]
+    placed = [line for line in lines if line.claim.plottable_epsilon]
+    fixed, apart = {}, {}
+    for key, own in grouped((line.group[1:], line) for line in placed).items():
+        fixed[key], apart[key] = _other_settings(sweep, own, overlay)
+    by = [name for name in other_axes(sweep) if any(name in x for x in apart.values())]
+    # The protocols that depend on all of these define the panels, which others join.
+    leaders = [key for key, own in apart.items() if len(own) == len(by)] or apart
+    leading = {line.group: line for line in placed if line.group[1:] in leaders}
+    others = [line for line in lines if line.group not in leading]
+    members = grouped_in_panels(sweep, list(leading.values()), others, by)
+    if lines and not 0 < len(members) <= MOST_PANELS:
+        by, members = [], {(): lines}
+    series = dict.fromkeys(line.group[1:] for line in lines)
     several = len({request for _, request in series}) > 1 and overlay != "request"
-    for setting in settings:
+    panels = []
+    for values, own in members.items():
         curves = []
-        for key, lines in series.items():
-            name = f"{common_name(lines)} {key[1]}" if several else common_name(lines)
-            own = _lines_for_setting(lines, chosen, setting, settings)
-            fixed = varied[key].fixed if key in varied else ()
-            curves += _distinct_protocol_curves(name, own, fixed)
-        if curves:
-            values = dict(zip(chosen, setting, strict=True))
-            panels.append(PrivacyPanel(values, tuple(curves)))
+        for key in series:
+            if part := [line for line in own if line.group[1:] == key]:
+                name = common_name([x for x in lines if x.group[1:] == key])
+                name += f" {key[1]}" * several
+                curves += _distinct_protocol_curves(name, part, fixed.get(key, ()))
+        panels.append(PrivacyPanel(dict(zip(by, values, strict=True)), tuple(curves)))
     return tuple(panels)
 
 
-def varied_along(sweep: SweepLines, panels: Sequence[PrivacyPanel]) -> list[str]:
-    """Return a sentence on what differs between a protocol's points besides epsilon."""
-    differing: dict[str, None] = {}
-    for panel in panels:
-        for lines in panel.lines_by_protocol.values():
-            placed = [x for x in lines if x.claim.plottable_epsilon is not None]
-            differing |= dict.fromkeys(settings_besides_epsilon(sweep, placed))
-    if not differing:
-        return []
-    names = join_names(list(map(sweep.axis_name, differing)))
-    return [f"The points of a panel also differ in the {names}."]
+def overlay_setting(sweep: SweepLines, name: str) -> str:
+    """Return the axis or dimension that a user names for an overlay along epsilon."""
+    overlay = axis_or_dimension(sweep.view, name)
+    settings = sweep.parts_of(*sweep.view.axes)
+    lines = [line for line in sweep.utility if line.claim.plottable_epsilon]
+    along = [x for x in settings if _states_epsilon(sweep, x) and _changes(lines, x)]
+    parts = sweep.parts_of(overlay)
+    rest = [part for part in parts if part not in along]
+    # Along a curve of one noise, another setting changes epsilon, such as the rounds.
+    is_noise = sweep.path(overlay).endswith(_NOISE)
+    if overlay in other_axes(sweep) and (rest == parts or is_noise):
+        return overlay
+    if len(rest) == 1 < len(parts):  # of an axis of whole tables, such as trainings
+        return rest[0]
+    known = short_names(sweep.view, (one for one in settings if one not in along))
+    raise InvalidArgumentError(
+        f"overlay: must name an axis besides epsilon, got {validate.safe_repr(name)}; "
+        f"this sweep has {known or 'none'}"
+    )
 
 
-def _lines_for_setting(
-    lines: Sequence[SummaryLine],
-    chosen: Sequence[str],
-    setting: Sequence[Any],
-    settings: Iterable[Sequence[Any]],
-) -> list[SummaryLine]:
-    """Return the lines of a protocol that belong to a setting.
+def _other_settings(
+    sweep: SweepLines, lines: Sequence[SummaryLine], overlay: str | None
+) -> tuple[list[str], list[str]]:
+    """Return what is equal along a protocol's curves, and which of that needs panels.
 
-    A result appears in every panel along a name of which no panel has its value, as a
-    training without privacy does along the clipping bound.
+    A curve follows the settings that state epsilon, or else the first that changes it.
+    A setting that changes only together with epsilon needs no panel.
     """
-    mine = list(lines)
-    for k, name in enumerate(chosen):
-        known = {other[k] for other in settings} - {setting[k]}
-        mine = [line for line in mine if line.setting[name] not in known]
-    return mine
+    is_others = partial(sweep.is_of_others, protocol=lines[0].group[1])
+    overlaid = sweep.parts_of(overlay) if overlay else []
+    changing = [
+        name
+        for name in sweep.parts_of(*sweep.view.axes)
+        if name not in overlaid and not is_others(name) and _changes(lines, name)
+    ]
+    along = [name for name in changing if _states_epsilon(sweep, name)] or changing[:1]
+    fixed = [overlay] if overlay else []
+    for axis in sweep.axes:  # an axis stays whole if it can
+        parts = sweep.parts_of(axis)
+        names = [axis] if {*along, overlay}.isdisjoint(parts) else parts
+        fixed += [x for x in names if x not in (*along, overlay) and not is_others(x)]
+    apart = fixed
+    for name in reversed([one for one in fixed if one != overlay]):
+        rest = [one for one in apart if one != name]
+        if _has_one_result(lines, [*along, *rest]):
+            apart = rest
+    return fixed, apart
+
+
+def _states_epsilon(sweep: SweepLines, name: str) -> bool:
+    return varies_epsilon(sweep.path(name)) or sweep.path(name).endswith(_NOISE)
+
+
+def _changes(lines: Sequence[SummaryLine], name: str) -> bool:
+    """Return whether the values of a setting have different sets of epsilons."""
+    # Three digits, since an epsilon that was calibrated to one target still differs.
+    found = grouped((line.setting[name], f"{_epsilon(line):.3g}") for line in lines)
+    return len({frozenset(epsilons) for epsilons in found.values()}) > 1
+
+
+def _has_one_result(lines: Sequence[SummaryLine], names: Sequence[str]) -> bool:
+    """Return whether lines that agree in these settings have the same point."""
+    settings = [tuple(line.setting[name] for name in names) for line in lines]
+    points = [(_epsilon(x), x.after.mean, x.after.spread) for x in lines if x.after]
+    return len(set(zip(settings, points, strict=True))) == len(set(settings))
 
 
 def _distinct_protocol_curves(
