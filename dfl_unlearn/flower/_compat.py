@@ -111,11 +111,3 @@ def evaluate_record_name(name: str) -> str:
 def placeholder_run() -> Run:
     """Return the placeholder ``Run`` of a local grid."""
     return Run.create_empty(run_id=RUN)
-
-
-def adds_noise(part: object) -> bool:
-    """Return whether a strategy or a ClientApp uses Flower's differential privacy."""
-    # Flower has two classes named LocalDpMod, and none that all its wrappers share.
-    parts = part, *getattr(part, "_mods", ())
-    names = (kind.__name__ for each in parts for kind in type(each).__mro__)
-    return any(name.startswith(("DifferentialPrivacy", "LocalDp")) for name in names)

@@ -1,6 +1,7 @@
 """A single call of a ClientApp: context, seeding, reply and error handling."""
 
 import copy
+import random
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -26,12 +27,12 @@ Figures = dict[str, float]
 
 @contextmanager
 def seeded_global_rngs(
-    rng: RngTree, kind: str, *, who: int | str, round: int, adds_noise: bool = False
+    rng: RngTree, kind: str, *, who: int | str, round: int
 ) -> Iterator[None]:
     """Seed the global CPU generators from a key, and restore them afterwards.
 
-    With ``adds_noise``, the secret of ``rng`` seeds NumPy's generator, from which
-    Flower draws its privacy noise.
+    An app's privacy noise cannot be told from its other draws, so the secret of ``rng``
+    keys them all. Only a server's ``random``, which selects the clients, stays public.
     """
     of_torch = torch.get_rng_state()
     seed = rng.child(kind).key("method", who=who, round=round)
@@ -39,12 +40,24 @@ def seeded_global_rngs(
     torch.default_generator.manual_seed((seed >> 32) % 2**63)
     try:
         with seeded_python_and_numpy(seed):
-            if adds_noise and rng.secret is not None:
+            if rng.secret is not None:
                 draws = rng.child(kind).numpy("train-noise", who=who, round=round)
                 np.random.seed(draws.integers(2**32, size=8))  # noqa: NPY002
+                _fill_torch_state(draws)
+                if who != "server":
+                    random.seed(draws.bytes(32))
             yield
     finally:
         torch.set_rng_state(of_torch)
+
+
+def _fill_torch_state(draws: np.random.Generator) -> None:
+    """Draw torch's whole state, since it uses only 32 bits of a seed: few to guess."""
+    state = torch.get_rng_state()
+    words = state.numpy().view(np.uint64)
+    # The 624 words of the Mersenne Twister follow three of seed and position.
+    words[3 : 3 + 624] = draws.integers(2**32, size=624)
+    torch.set_rng_state(state)
 
 
 def build_client_context(
@@ -86,9 +99,7 @@ def call_client_app(
     """
     peer, kind = context.node_id - 1, message.metadata.message_type
     try:
-        with seeded_global_rngs(
-            rng, kind, who=peer, round=round, adds_noise=_compat.adds_noise(app)
-        ):
+        with seeded_global_rngs(rng, kind, who=peer, round=round):
             reply = app(message, context)
     except (Exception, SystemExit) as error:
         raise AppError(

@@ -75,8 +75,9 @@ def run_app(
             ``"server"`` gives the app's federated averaging, for comparison.
         peers: Number of peers, if the topology does not fix it; None uses the app's
             ``num-supernodes``, else 8.
-        seed: Seed of the app's ``random``, NumPy and torch CPU generators. None is 0,
-            but makes the noise of a ``LocalDpMod`` in the ClientApp's ``mods`` secret.
+        seed: Seed of the app's ``random``, NumPy and torch CPU generators. With None,
+            the server follows seed 0 and the clients a secret, since they may draw
+            privacy noise. Two calls then differ if the clients draw anything.
         absent: Peers that hold no data and only relay models.
         on_error: With ``relay``, a peer whose client fails only relays models in that
             round.

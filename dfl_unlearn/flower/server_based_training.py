@@ -47,7 +47,6 @@ from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower import client_calls as calls
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.flower.in_process_grid import LocalGrid
@@ -76,9 +75,9 @@ def serve(
     ``proximal-mu``. Peers without data are not clients.
 
     Costs count all clients, even with ``fraction_train`` below 1. Faults,
-    ``fed-eraser`` and ``fed-recovery`` are not supported. Noise from Flower's privacy
-    wrappers is secret unless a seed is stated, but is not recorded in the ledger. A
-    loaded run cannot train further; call ``serve`` again.
+    ``fed-eraser`` and ``fed-recovery`` are not supported. Noise that the strategy draws
+    from NumPy or torch is secret unless a seed is stated, but is not recorded in the
+    ledger. A loaded run cannot train further; call ``serve`` again.
 
     Args:
         strategy: A strategy of ``flwr.serverapp.strategy``, or a custom one. Each
@@ -326,13 +325,7 @@ class _StrategyBackend(InProcessBackend):
         grid.begin(t)
         with (
             grid.host_server(),
-            calls.seeded_global_rngs(
-                rng,
-                "server",
-                who="server",
-                round=t + 1,
-                adds_noise=_compat.adds_noise(strategy),
-            ),
+            calls.seeded_global_rngs(rng, "server", who="server", round=t + 1),
         ):
             arrays = grid.arrays(self._row)
             sent = strategy.configure_train(t + 1, arrays, self._config, grid)

@@ -359,4 +359,21 @@ def test_the_noise_of_a_local_dp_mod_is_secret_without_a_seed(seed):
     network = trained(private)
     assert np.array_equal(network.again().rows, network.rows)
     assert np.array_equal(trained(private).rows, network.rows) == (seed is not None)
-    assert np.array_equal(trained(client(draws)).rows, trained(client(draws)).rows)
+
+
+@pytest.mark.usefixtures("fresh_secrets")
+@pytest.mark.parametrize("seed", [None, 0])
+def test_noise_that_a_client_draws_itself_is_secret_without_a_seed(seed):
+    noisy = ClientApp()
+
+    @noisy.train()
+    def train(message, context):
+        model = message.content["arrays"]["0"].numpy()
+        noise = torch.randn(()).item(), np.random.normal(), random.gauss()  # noqa: NPY002
+        return reply(message, [model + noise])
+
+    app = noisy, server(start=[np.zeros(3)], fraction_evaluate=0.0)
+    one, other = (run_app(app, "path", peers=4, seed=seed) for _ in range(2))
+    assert np.array_equal(one.again().rows, one.rows)
+    is_equal = one.rows == other.rows
+    assert (is_equal == (seed is not None)).all()

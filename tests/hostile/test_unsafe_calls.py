@@ -78,6 +78,7 @@ ALLOWED = {
     "dfl_unlearn/data/extractors/pretrained.py": {"torch.random.fork_rng"},
     # Flower apps draw from the global generators: keyed for a call, then put back.
     "dfl_unlearn/flower/client_calls.py": {
+        "random",
         "numpy.random.seed",
         "torch.default_generator.manual_seed",
         "torch.set_rng_state",
