@@ -44,8 +44,9 @@ def load_contacts(
 
     Another order of the columns needs ``columns``, or a header or comment with names
     such as ``time``, ``round`` or ``start_date`` and ``src`` or ``node1``. Without
-    them, a file whose time appears to be in another column is refused. Titles above
-    the contacts are skipped with a warning.
+    them, a file whose time appears to be in another column is refused, and so is a
+    file that is too short to show that. Titles above the contacts are skipped with a
+    warning.
 
     Args:
         path: A text file, which may be compressed with gzip.

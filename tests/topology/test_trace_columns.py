@@ -114,7 +114,7 @@ def test_a_comment_may_name_the_columns_but_prose_does_not(tmp_path):
         tmp_path, ("#src", "dst", "round"), reordered(shuffled, (1, 2, 0)), " "
     )
     assert edges_by_round(path) == RIGHT
-    path = write(tmp_path, ("#contacts", "per", "day"), CONTACTS, " ")
+    path = write(tmp_path, ("#contacts", "per", "day"), CONTACTS * 2, " ")
     assert edges_by_round(path) == RIGHT
 
 
@@ -173,3 +173,22 @@ def test_wrong_columns_are_named(columns, message, tmp_path):
     path = write(tmp_path, HEADERS[0], CONTACTS)
     with pytest.raises(errors.DflUnlearnError, match=message):
         load_contacts(path, window=1, columns=columns)
+
+
+@pytest.mark.parametrize("order", [(1, 2, 0), (1, 0, 2)])
+def test_a_short_trace_whose_time_is_not_first_is_never_misread(tmp_path, order):
+    rng = np.random.default_rng(0)
+    for _ in range(150):
+        n = int(rng.integers(3, 30))
+        pairs = [(rng.integers(k), k) for k in range(1, n)]  # a tree
+        pairs += [rng.choice(n, 2, replace=False) for _ in range(rng.integers(n))]
+        start, span = rng.choice([0, 1, 1000]), rng.choice([2, 5, n, 100])
+        times = np.sort(start + rng.integers(span, size=len(pairs)))
+        rows = [
+            (t, *pair) for t, pair in zip(times, rng.permutation(pairs), strict=True)
+        ]
+        path = write(tmp_path, (), reordered(rows, order))
+        with pytest.raises(errors.TopologyError, match="columns="):
+            load_contacts(path, window=1)
+    columns = [order.index(k) for k in range(3)]
+    assert load_contacts(path, window=1, columns=columns)[0].n == n

@@ -25,6 +25,7 @@ from dfl_unlearn.topology.readers.text_table import (
 _NEEDED = "a contact, 'time i j'"
 _STATE = "give the time and the two peers with columns=(time, i, j)"
 _SHARED = 0.25  # least share of names that two columns of peers have in common
+_FEW_CONTACTS, _CONTACTS_PER_PEER = 20, 2  # fewer may look like any order of columns
 _TIME = (
     r"(.* )?(ts|(unix|date)?time(stamp|step|slot)?s?|date|seconds?|step|rounds?|epoch"
     r"|tick|slot|frame|period|iteration|snapshot|minute|hour|day|week|month|year"
@@ -59,6 +60,8 @@ def contact_columns(
     found = _columns_by_name(names, table.where) if names else [0, 1, 2]
     if len(columns_named(f"{TAIL}|{HEAD}", names)) != 2:
         _check_peer_columns(table, *found)
+    if not names:
+        _check_short_trace(table)
     return table, found
 
 
@@ -137,10 +140,7 @@ def _check_peer_columns(table: TextTable, time: int, i: int, j: int) -> None:
     """Refuse a trace whose supposed time looks more like a peer than one peer does."""
     stated = _peer_likeness(table, i, j)
     time_last = _peer_likeness(table, time, i)
-    # In a few rows any numbers look like peers, and only their order is a sign.
-    is_short = len(table.cells) < 10
-    ends_in_order = is_short and _is_sorted(table, j) and not _is_sorted(table, time)
-    if time_last > _SHARED and (time_last > stated or ends_in_order):
+    if time_last > max(_SHARED, stated):
         other = j
     elif _peer_likeness(table, time, j) > stated + _SHARED:
         other = i
@@ -148,6 +148,26 @@ def _check_peer_columns(table: TextTable, time: int, i: int, j: int) -> None:
         return
     needed = f"a contact with its time in column {time}"
     table.reject(0, needed, f"column {other} may be the time, so {_STATE}")
+
+
+def _check_short_trace(table: TextTable) -> None:
+    """Refuse a trace without a header that is too short to contradict ``time i j``.
+
+    It passes if no other column can be the time, or if only the second and the third
+    look like a pair of peers.
+    """
+    ones, others = set(table.cells[:, 1]), set(table.cells[:, 2])
+    if len(table.cells) >= max(_FEW_CONTACTS, _CONTACTS_PER_PEER * len(ones | others)):
+        return
+    may_be_peer = _peer_likeness(table, 0, 1) or _peer_likeness(table, 0, 2)
+    if not may_be_peer and _peer_likeness(table, 1, 2) > _SHARED:
+        return
+    if all(map(_A_TIME.fullmatch, ones)) or all(map(_A_TIME.fullmatch, others)):
+        raise TopologyError(
+            f"{table.where}: must show which column is the time, got only "
+            f"{len(table.cells)} contacts and no header; {_STATE}, which is "
+            "columns=(0, 1, 2) if the time comes first"
+        )
 
 
 def _peer_likeness(table: TextTable, a: int, b: int) -> float:
@@ -161,7 +181,3 @@ def _peer_likeness(table: TextTable, a: int, b: int) -> float:
     matches = (table.cells[:, a] == table.cells[:, b]).sum()
     share = len(one.keys() & two.keys()) / len(one.keys() | two.keys())
     return share if matches <= chance / 4 else 0.0
-
-
-def _is_sorted(table: TextTable, column: int) -> bool:
-    return bool((np.diff(table.numbers(table.cells[:, column])) >= 0).all())
