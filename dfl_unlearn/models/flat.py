@@ -235,6 +235,7 @@ class FlatModel:
     statistics = RunningStatistics()
     least_batch = 1
     draws_beyond_torch = False  # from Python's or NumPy's global generator, in training
+    changing_buffers: frozenset[str] = frozenset()  # which ``forward`` updates
     column_targets: tuple[str, ...] | None = None  # see ``models.column_targets``
     metric: Loss | None = None
     own_score: OwnScore | None = None
@@ -371,10 +372,11 @@ class FlatModel:
         start them afresh. ``newton-fisher``, ``one-shot-newton``, ``fed-recovery``,
         ``pdudt``, ``r2d`` and ``influence-unlearning`` reject a model that has them.
 
-        Spectral normalization, and batch normalization without running statistics, are
-        rejected. Class weights and ``reduction="sum"`` also make the loss of a batch
-        differ from its per-sample mean. Clipping and membership attacks reject a loss
-        that only compares samples, such as a ranking or Cox loss.
+        Spectral normalization, batch normalization without running statistics, and a
+        module that updates buffers of its own are rejected. Class weights and
+        ``reduction="sum"`` also make the loss of a batch differ from its per-sample
+        mean. Clipping and membership attacks reject a loss that only compares samples,
+        such as a ranking or Cox loss.
 
         Args:
             module: It is copied; it may draw random numbers only in training mode.

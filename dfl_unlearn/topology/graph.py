@@ -182,9 +182,9 @@ class Topology:
           equal to those of Metropolis-Hastings are recomputed.
         - Under faults, a ``weight_policy`` that does not fit W is rejected.
         - If only the rows sum to 1, push-sum is rejected.
-        - Asynchronous and robust trainers combine models by their own rules. Of the
-          robust ones, only clipping uses W.
-        - A schedule replaces W. To keep your own weights, let it return a ``Topology``.
+        - Asynchronous and robust trainers that combine models by their own rules reject
+          all but the default weights. ``RandomWalk`` and robust clipping use W.
+        - A schedule would replace W, so let it return a ``Topology`` with your weights.
 
         Message loss on a directed schedule needs ``FaultPlan(weight_policy="self")``.
         Under push-sum, message loss, network splits and churn need ``"push_sum"``.

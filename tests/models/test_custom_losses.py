@@ -179,19 +179,12 @@ def test_a_metric_is_refused_for_classes():
 
 
 def test_what_cannot_be_trained_is_announced(caplog):
-    class Counting(nn.Linear):
-        def forward(self, x):
-            self.calls += 1
-            return super().forward(x)
-
     class Tempered(nn.Module):
         def forward(self, outputs, labels):
             return F.cross_entropy(outputs / self.temperature, labels)
 
-    module, loss = Counting(4, 3), Tempered()
-    module.register_buffer("calls", torch.zeros(()))
+    module, loss = nn.Linear(4, 3), Tempered()
     loss.temperature = nn.Parameter(torch.ones(()))
     with caplog.at_level(logging.WARNING):
         simulate("ring", classes(), FlatModel.from_module(module, loss), CONFIG)
-    assert caplog.text.count("changes its buffers calls") == 1
     assert caplog.text.count("loss: has parameters") == 1

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import (
@@ -84,7 +84,10 @@ class ModelDryRun:
     def run(self) -> None:
         """Exercise every call that a run makes."""
         params = self._initial_params
-        with _watching_buffers(self.model) as updated:
+        with (
+            _watching_buffers(self.model) as updated,
+            _watching_assignments(self.model) as caches,
+        ):
             outputs = self._outputs(params)
         _note_updated_buffers(self.model, updated)
         alone = torch.cat(
@@ -108,8 +111,12 @@ class ModelDryRun:
                 "needs float64"
             )
         self._warn_if_double_softmax(params)
-        with _watching_buffers(self.model) as updated:
+        with (
+            _watching_buffers(self.model) as updated,
+            _watching_assignments(self.model) as assigned,
+        ):
             self._try_training_mode(params)
+        self.model.changing_buffers |= {*updated, *(assigned - caches)}
         if self.model.uses_training_mode:  # otherwise training mode is never used
             _note_updated_buffers(self.model, updated)
         if loss is not None and loss.random:
@@ -372,18 +379,35 @@ def _watching_buffers(model: "FlatModel") -> Iterator[dict[str, Tensor]]:
             updated[name] = old
 
 
+@contextmanager
+def _watching_assignments(model: "FlatModel") -> Iterator[set[str]]:
+    """Yield a set that receives the buffers to which ``forward`` assigns a new tensor.
+
+    Such an assignment is undone when the call returns, so hooks must observe it.
+    """
+    before: dict[str, Tensor] = {}
+    assigned: set[str] = set()
+
+    def remember(module: nn.Module, inputs: object) -> None:
+        before.update(module.named_buffers())
+
+    def compare(module: nn.Module, inputs: object, outputs: object) -> None:
+        after = dict(module.named_buffers())
+        assigned.update(x for x in model._buffers if after.get(x) is not before.get(x))
+
+    with (
+        model._module.register_forward_pre_hook(remember),
+        model._module.register_forward_hook(compare),
+    ):
+        yield assigned
+
+
 def _note_updated_buffers(model: "FlatModel", updated: dict[str, Tensor]) -> None:
     """Void the guarantees of a model whose buffers remember the samples it ran on."""
     if not updated:
         return
-    assumption = updated_buffers_assumption(list(updated))
-    if model.condition != assumption:
-        _log.warning(
-            "model: changes its buffers %s when it runs, but they are neither averaged "
-            "nor stored; use torch's batch normalization for running statistics",
-            assumption.value,
-        )
-    model.condition = model._constants = assumption
+    model.changing_buffers |= set(updated)
+    model.condition = model._constants = updated_buffers_assumption(list(updated))
 
 
 @contextmanager

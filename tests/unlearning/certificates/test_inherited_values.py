@@ -148,30 +148,3 @@ def test_a_statement_also_limits_a_guarantee_about_the_minimizer():
 def test_a_later_statement_about_the_same_weights_counts():
     model = FlatModel.from_module(nn.Linear(4, 2), "cross-entropy", saw="no_data")
     assert status(model.starting_from(model.start, saw="these_data")) == "heuristic"
-
-
-class Centred(nn.Module):
-    def __init__(self, *, always, dropout):
-        super().__init__()
-        self.always, self.drop, self.out = always, nn.Dropout(dropout), nn.Linear(4, 2)
-        self.register_buffer("mean", torch.zeros(4))
-
-    def forward(self, x):
-        if self.always or self.training:
-            self.mean.lerp_(x.mean(0).to(self.mean), 1e-6)
-        return self.out(self.drop(x - self.mean))
-
-
-@pytest.mark.parametrize(("always", "dropout"), [(True, 0.0), (False, 0.1)])
-def test_running_statistics_of_a_custom_layer_void_the_guarantee(always, dropout):
-    module = Centred(always=always, dropout=dropout)
-    model = FlatModel.from_module(module, "cross-entropy", saw="no_data")
-    assert status(model) == "heuristic"
-    assert model.condition.value == "mean"
-
-
-def test_statistics_that_training_never_updates_keep_no_trace_of_the_dry_run():
-    module = Centred(always=False, dropout=0.0)
-    model = FlatModel.from_module(module, "cross-entropy", saw="no_data")
-    assert status(model) == "exact"
-    assert not model.state_dict(model.start)["mean"].any()

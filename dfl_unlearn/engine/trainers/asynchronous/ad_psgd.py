@@ -16,6 +16,7 @@ References:
 """
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trainers.asynchronous.interface import (
@@ -41,6 +42,8 @@ class AdPsgd(EventTrainer):
         >>> clock = NetworkClock(speed_spread=0.5)
         >>> config = SimulationConfig(trainer=AdPsgd(), clock=clock)
     """
+
+    ignores_weights: ClassVar[bool] = True
 
     def begin(self, network: Network, *, first: bool) -> None:
         """Start each peer at a random time within its first turn."""

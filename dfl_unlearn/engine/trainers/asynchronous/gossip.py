@@ -19,7 +19,7 @@ References:
 
 import math
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import ClassVar, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
@@ -96,6 +96,8 @@ class AsyncGossip(EventTrainer):
     jitter: float = 0.0
     rate_by_age: bool = False
     train_first: bool = False
+
+    ignores_weights: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Validate the settings.

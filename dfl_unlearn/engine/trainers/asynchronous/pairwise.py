@@ -12,6 +12,7 @@ References:
 
 import math
 from dataclasses import dataclass
+from typing import ClassVar
 
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trainers.asynchronous.interface import (
@@ -35,6 +36,8 @@ class PairwiseGossip(EventTrainer):
         >>> from dfl_unlearn import PairwiseGossip, SimulationConfig
         >>> config = SimulationConfig(rounds=50, trainer=PairwiseGossip())
     """
+
+    ignores_weights: ClassVar[bool] = True
 
     def begin(self, network: Network, *, first: bool) -> None:
         """Sample the round's meetings; Poisson clocks are memoryless."""

@@ -59,6 +59,11 @@ class RandomWalk(EventTrainer):
         """False: a walk sends no replies."""
         return False
 
+    @property
+    def ignores_weights(self) -> bool:
+        """Whether the mixing weights have no effect on the walk."""
+        return self.hop == "uniform"
+
     def begin(self, network: Network, *, first: bool) -> None:
         """Choose where the walks start."""
         if not first:

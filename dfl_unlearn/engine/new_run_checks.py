@@ -1,0 +1,56 @@
+"""Refusal of a new run that would train differently from what its inputs state.
+
+A stored run is not checked, since it must go on as it was trained.
+"""
+
+from dfl_unlearn._core.wording import first_few
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.mixing import metropolis_hastings, out_degree
+from dfl_unlearn.topology.schedules import Constant, TopologySequence
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+
+_ROUNDING = 1e-6  # of weights that were stored in float32
+
+
+def check_new_run(
+    topology: Topology, model: FlatModel, config: SimulationConfig
+) -> None:
+    """Reject buffers that training cannot update, and weights that it would ignore."""
+    if model.changing_buffers:
+        raise UnsupportedModelError(
+            "module: must not update its own buffers, which are neither averaged nor "
+            f"stored, got updates of {first_few(sorted(model.changing_buffers))}; keep "
+            "running statistics in a layer such as nn.BatchNorm1d(affine=False), or "
+            "delete the update"
+        )
+    schedule = config.schedule
+    if (
+        schedule is not None
+        and _has_own_weights(topology)
+        and not _has_own_weights(schedule.at(0))
+    ):
+        raise InvalidArgumentError(
+            "topology: must have the default mixing weights with a schedule, which "
+            "replaces them, got others; leave out the mixing rule, or let the schedule "
+            "return a Topology with your weights"
+        )
+    if not getattr(config.trainer, "ignores_weights", False):
+        return
+    if isinstance(schedule, Constant | TopologySequence | ListedNetworks):
+        topology = schedule.at(0)  # any other schedule chooses its weights itself
+    if _has_own_weights(topology):
+        raise InvalidArgumentError(
+            "topology: must have the default mixing weights for this "
+            f"{type(config.trainer).__name__}, which combines models by its own rule, "
+            "got others; give only the graph's edges, or mix by your weights with "
+            "d-sgd, RobustGossip(rule='clipped') or RandomWalk()"
+        )
+
+
+def _has_own_weights(topology: Topology) -> bool:
+    """Return whether the mixing weights differ from those of the default rule."""
+    rule = out_degree if topology.directed else metropolis_hastings
+    return bool(abs(topology.weights - rule(topology.graph)).max() > _ROUNDING)
