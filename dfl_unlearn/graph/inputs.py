@@ -65,7 +65,8 @@ def from_networkx(
 
     Raises:
         InvalidTypeError: If it is not a NetworkX graph.
-        DataError: If nodes lack an attribute, or its shapes differ.
+        DataError: If nodes lack an attribute, or its shapes differ; without
+            ``classes``, also if a label is a fraction, empty, or -1 beside 0.
 
     Example:
         >>> import networkx as nx
@@ -256,7 +257,10 @@ def _encode_labels(
             )
         found = declared
     elif "" in found or {-1, 0} <= found:
-        _LOG.warning("label: -1 and '' count as classes; give unlabelled nodes None")
+        raise DataError(
+            f"label: must be a class or None, got {'' if '' in found else -1!r}, which "
+            "may mean either; give unlabelled nodes None, or list it in classes"
+        )
     mostly_distinct = len(found) > 20 and 2 * len(found) > len(given)
     if len(found) < 2 or (mostly_distinct and classes is None):
         raise DataError(
@@ -265,8 +269,10 @@ def _encode_labels(
         )
     fractions = [x for x in found if isinstance(x, float) and not x.is_integer()]
     if fractions and classes is None:  # they may well be classes, such as half stars
-        remedy = "graphs have no regression, so bin the values, or list them as classes"
-        _LOG.warning("label: %s counts as a class; %s", min(fractions), remedy)
+        raise DataError(
+            f"label: must be a class, got the fraction {min(fractions)}; graphs have "
+            "no regression, so bin the values, or list them in classes"
+        )
     order = sorted(found, key=_label_sort_key)
     numbers = {each: number for number, each in enumerate(order)}
     notes = []

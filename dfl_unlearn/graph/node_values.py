@@ -68,10 +68,10 @@ def _by_name(argument: str, values: Any, names: list[str]) -> list[Any]:
 
 
 def peer_indices(owner: NDArray[Any], peers: int) -> NDArray[np.int64]:
-    """Return owners as indices from 0; warn of nodes that no peer holds.
+    """Return owners as indices from 0; no peer holds a node with a negative owner.
 
     Raises:
-        DataError: If an owner is not an integer.
+        DataError: If an owner is not an integer below ``peers``.
     """
     for value in () if owner.dtype.kind in "iub" else owner.tolist():
         if not (isinstance(value, int | float) and float(value).is_integer()):
@@ -81,15 +81,13 @@ def peer_indices(owner: NDArray[Any], peers: int) -> NDArray[np.int64]:
                 "series.astype('category').cat.codes"
             )
     indices = owner.astype(np.int64)
-    if indices.min() >= 1 and indices.max() == peers:
-        _LOG.warning("owner: is counted from 1, so owner k becomes peer k - 1")
-        return indices - 1
-    if len(outside := indices[(indices < 0) | (indices >= peers)]):
-        _LOG.warning(
-            "owner: no peer trains on %s whose owner is not in 0..%d, such as %d; "
-            "raise peers, or number the owners from 0",
-            counted(len(outside), "node"),
-            peers - 1,
-            outside[0],
+    if indices.max() >= peers:
+        raise DataError(
+            f"owner: must be below peers={peers}, got {indices.max()}; number the "
+            "owners from 0, as with owner - 1, or raise peers. A node that no peer "
+            "holds has the owner -1"
         )
+    if unowned := int((indices < 0).sum()):
+        nodes = counted(unowned, "node")
+        _LOG.warning("owner: no peer trains on %s whose owner is negative", nodes)
     return indices

@@ -10,7 +10,7 @@ import torch
 from scipy.sparse import csr_array
 
 import dfl_unlearn as dfl
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.graph import Gcn, from_networkx, load_graph, partition_graph, peers_of
 
 PARTS = partition_graph(load_graph("karate"), 3, "random")
@@ -36,14 +36,22 @@ def test_a_module_is_no_backbone():
         peers_of(PARTS, torch.nn.Linear(34, 2))
 
 
-def test_fractional_targets_are_classes_with_a_warning_unless_declared(caplog):
+def test_fractional_targets_are_classes_only_if_declared():
     network, ratings = nx.cycle_graph(90), [1 + k / 10 for k in range(15)]
     nx.set_node_attributes(network, {k: ratings[k % 15] for k in network}, "rating")
     declared = from_networkx(network, "rating", classes=ratings)
     assert declared.y.tolist() == [k % 15 for k in network]
-    assert "no regression" not in caplog.text
-    assert from_networkx(network, "rating").fingerprint() == declared.fingerprint()
-    assert "no regression" in caplog.text
+    with pytest.raises(DataError, match="no regression"):
+        from_networkx(network, "rating")
+
+
+@pytest.mark.parametrize("labels", [(-1, 0, 1), ("", "a", "b")])
+def test_a_mark_of_unlabelled_nodes_is_a_class_only_if_declared(labels):
+    network = nx.cycle_graph(30)
+    nx.set_node_attributes(network, {k: labels[k % 3] for k in network}, "y")
+    with pytest.raises(DataError, match="give unlabelled nodes None"):
+        from_networkx(network, "y")
+    assert from_networkx(network, "y", classes=labels).num_classes == 3
 
 
 @pytest.mark.parametrize("scale", [1.0, 0.2])

@@ -123,7 +123,7 @@ def test_owners_and_masks_are_read_in_order_or_by_name(run):
             torch.tensor(column.tolist()),
         )
 
-    for owner in (*forms(table.site), *forms(table.site + 1)):
+    for owner in forms(table.site):
         assert (
             GraphParts(graph=graph, owner=owner, peers=3).owner.tolist()
             == table.site.tolist()
@@ -133,13 +133,23 @@ def test_owners_and_masks_are_read_in_order_or_by_name(run):
             from_networkx(network, "group", train=mask).train.tolist()
             == table.train.tolist()
         )
-    for owner in (table.site.iloc[1:], table.group, [0, 1], table.site / 2):
+    for owner in (
+        table.site.iloc[1:],
+        table.group,
+        [0, 1],
+        table.site / 2,
+        table.site + 1,
+    ):
         with pytest.raises(DataError, match=r"^owner: must"):
             GraphParts(graph=graph, owner=owner, peers=3)
 
 
 def test_nodes_of_no_peer_are_counted(run, caplog):
-    GraphParts(graph=run.model.graph, owner=run.data.node_owner, peers=2)
+    graph, owner = run.model.graph, run.data.node_owner
+    with pytest.raises(DataError, match="must be below peers=2, got 2"):
+        GraphParts(graph=graph, owner=owner, peers=2)
+    parts = GraphParts(graph=graph, owner=np.where(owner < 2, owner, -1), peers=2)
+    assert parts.classes().sum(axis=1).tolist() == np.bincount(owner)[:2].tolist()
     assert "12 nodes" in caplog.text
 
 
