@@ -1,6 +1,5 @@
 """Causal language models from a folder or the model hub."""
 
-import logging
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -21,8 +20,6 @@ from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.texts import Encoder
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
-
-_log = logging.getLogger(__name__)
 
 _WEIGHT_FILES = ("model.safetensors", "model.safetensors.index.json")
 
@@ -85,8 +82,6 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
 
     Weights are read only from safetensors, and no code from the model is run.
 
-    If an adapter's ``revision`` cannot be loaded, the main branch is, with a warning.
-
     Raises:
         MissingDataError: If the folder does not exist.
         DependencyError: If transformers is not installed.
@@ -135,7 +130,7 @@ def load_adapter(
             raise ValueError("it needs base_model_name_or_path and safetensors weights")
         base = replace(as_spec(name), dtype=spec.dtype)
         revision = None if on_main_branch or base.source == "path" else config.revision
-        network, tokenizer = _load_base(kind, base, revision)
+        network, tokenizer = load_with(kind, replace(base, revision=revision))
         resized = False
         if _has_file(spec, "tokenizer_config.json"):
             tokenizer = AutoTokenizer.from_pretrained(
@@ -166,22 +161,6 @@ def load_adapter(
     if spec.source == "hub" or revision or resized:
         DIFFERS_FROM_MAIN[adapted] = spec
     return adapted, tokenizer
-
-
-def _load_base(
-    kind: Any, base: ModelSpec, revision: str | None
-) -> tuple[nn.Module, Any]:
-    """Load an adapter's base at its revision, or else at the main branch."""
-    if revision:
-        try:
-            return load_with(kind, replace(base, revision=revision))
-        except InputFileError as error:
-            _log.warning(
-                "the adapter is put on its base's main branch, where it may give other "
-                "answers, since its revision cannot be loaded: %s",
-                error,
-            )
-    return load_with(kind, base)
 
 
 def _add_embeddings(network: Any, count: int) -> bool:

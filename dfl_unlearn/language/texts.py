@@ -5,13 +5,11 @@ the boundary would drop or shift the loss targets.
 """
 
 import copy
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, SupportsIndex
-from weakref import WeakKeyDictionary
 
 import torch
 
@@ -48,7 +46,6 @@ __all__ = [
 
 _SPARE_TOKENS = 12  # beyond the longest true answer, for another wording
 _FILLER = 0  # in every vocabulary, unlike a tokenizer's own padding token
-_REPORTED_LENGTH: "WeakKeyDictionary[Encoder, int]" = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,11 +81,13 @@ class Encoder:
     Attributes:
         tokenizer: A tokenizer of transformers, with eos.
         template: The prompt template.
-        longest: Maximum number of tokens per text; the rest is cut, with a warning.
+        longest: Maximum number of tokens per text.
         chat: Whether the tokenizer's chat template replaces ``template``. With None it
             does, if there is one and no ``template`` is stated.
         system: The system message before every question. None keeps the chat
             template's default, and "" omits it, which shortens every text.
+        truncate: Whether a text above ``longest`` is cut instead of refused. Its rest
+            is then not trained, unlearned or scored.
     """
 
     tokenizer: Any
@@ -96,6 +95,8 @@ class Encoder:
     longest: int = 256
     chat: bool | None = None
     system: str | None = field(default=None, kw_only=True)
+    # The tokens show whether a text was cut, so this does not enter a digest.
+    truncate: bool = field(default=False, kw_only=True, metadata={"derived": True})
     _rule: InputRule | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
@@ -116,12 +117,9 @@ class Encoder:
                 "template to tokenizer.chat_template"
             )
         validate.integer(longest=self.longest, at_least=1, why="it counts tokens")
+        validate.of_type(bool, truncate=self.truncate)
         if self.chat not in (None, True, False):
-            logging.getLogger(__name__).warning(
-                "chat: should be True, False or None, got %s, which counts as %s",
-                validate.safe_repr(self.chat),
-                bool(self.chat),
-            )
+            validate.of_type(bool, chat=self.chat)
 
     @property
     def _is_manual(self) -> bool:
@@ -370,8 +368,16 @@ class Encoder:
         """Return one batch from at least one pair of prompt and target tokens.
 
         Raises:
-            InvalidArgumentError: If truncation leaves a text without targets.
+            InvalidArgumentError: If a text is too long, or is cut before its targets.
         """
+        needed = max(len(prompt) + len(rest) for prompt, rest in pairs)
+        if needed > self.longest and not self.truncate:
+            raise InvalidArgumentError(
+                f"longest: must fit every text, got {self.longest} and a text of "
+                f"{needed} tokens; use dataclasses.replace(encoder, longest={needed}) "
+                "or --longest, or set truncate=True to leave the rest of such a text "
+                "untrained, not unlearned and unscored"
+            )
         whole = [(prompt + rest)[: self.longest] for prompt, rest in pairs]
         lengths = torch.tensor([len(ids) for ids in whole])
         shape = len(whole), int(lengths.max())
@@ -385,15 +391,6 @@ class Encoder:
                 )
             ids[row, : len(tokens)] = torch.tensor(tokens)
             labels[row, len(prompt) : len(tokens)] = ids[row, len(prompt) : len(tokens)]
-        needed = max(len(prompt) + len(rest) for prompt, rest in pairs)
-        if needed > _REPORTED_LENGTH.get(self, self.longest):
-            _REPORTED_LENGTH[self] = needed
-            logging.getLogger(__name__).warning(
-                "texts are cut after %d tokens, and the rest is not trained, unlearned "
-                "or scored; use dataclasses.replace(encoder, longest=%d), or --longest",
-                self.longest,
-                needed,
-            )
         return Encoded(ids=ids, labels=labels, lengths=lengths)
 
 

@@ -196,15 +196,11 @@ def test_the_base_has_the_revision_that_the_adapter_names(place, tmp_path, monke
     assert not on_base(main, name)(IDS).logits.equal(expected)
 
 
-def test_a_missing_revision_gives_the_main_branch_and_a_warning(
-    tmp_path, monkeypatch, caplog
-):
+def test_a_missing_revision_is_refused(tmp_path, monkeypatch):
     name = hub_with_two_revisions(tmp_path, monkeypatch)["folder"]
     (tmp_path / "models--lab--base" / "refs" / "old").unlink()
-    main = tf.AutoModelForCausalLM.from_pretrained("lab/base")
-    expected = on_base(main, name)(IDS).logits
-    assert load_network(name)[0](IDS).logits.equal(expected)
-    assert "at revision 'old'" in caplog.text
+    with pytest.raises(InputFileError, match=r"at revision 'old'.*load the base"):
+        load_network(name)
 
 
 @pytest.mark.parametrize("stored", [True, False])

@@ -185,12 +185,11 @@ def test_a_wrong_argument_is_refused_by_name(name, value):
         VisualEncoder(**{"tokenizer": tf.ByT5Tokenizer(), name: value})
 
 
-def test_arguments_that_work_are_accepted(caplog):
+def test_arguments_that_work_are_accepted():
     _, tokenizer = llama()
     expected = Encoder(tokenizer).pair(TEXT)
     assert Encoder(tokenizer, None, np.int64(99), np.True_).pair(TEXT) == expected
-    assert not caplog.records
-    assert Encoder(tokenizer, chat="no").pair(TEXT) == expected
-    assert "chat: should be True, False or None, got 'no'" in caplog.text
+    with pytest.raises(TypeError, match="chat: must be"):
+        Encoder(tokenizer, chat="no")
     with pytest.raises(InvalidArgumentError, match="without a chat template"):
         Encoder(tf.ByT5Tokenizer(), chat=True).pair(TEXT)

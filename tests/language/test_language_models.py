@@ -40,7 +40,7 @@ def test_all_of_a_document_is_learnt():
 
 
 def test_a_question_that_leaves_no_room_is_refused():
-    encoder = Encoder(whole().encoder.tokenizer, longest=8)
+    encoder = Encoder(whole().encoder.tokenizer, longest=8, truncate=True)
     with pytest.raises(InvalidArgumentError, match="longest: must leave room"):
         encoder.encode([TEXTS[0]])
     with pytest.raises(InvalidArgumentError, match="answer: must have words"):

@@ -75,13 +75,15 @@ def test_other_conversations_are_refused(messages, tmp_path):
         read({"messages": messages}, tmp_path)
 
 
-def test_a_cut_is_reported_once_with_the_length_that_avoids_it(model, caplog):
+def test_a_long_text_is_cut_only_on_request(model):
     long = Document(text="Nothing happened. " * 40)
     length = sum(map(len, model.encoder.pair(long)))
-    replace(model.encoder, longest=length).encode([long])
-    assert not caplog.text
-    mean_losses(model.on([long, PAIR]), model.start, [long])
-    assert caplog.text.count(f"longest={length}") == 1
+    with pytest.raises(DflUnlearnError, match=f"longest={length}"):
+        model.on([long, PAIR])
+    whole = replace(model.encoder, longest=length).encode([long])
+    cut = replace(model.encoder, truncate=True).encode([long])
+    assert whole.lengths.tolist() == [length]
+    assert cut.ids.equal(whole.ids[:, :256])
 
 
 @pytest.mark.parametrize(

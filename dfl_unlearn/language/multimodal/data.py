@@ -1,7 +1,6 @@
 """Visual question-answer pairs, visual concepts and their encoding."""
 
 import copy
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -118,10 +117,10 @@ class VisualEncoder(Encoder):
         validate.integer(image_tokens=self.image_tokens, size=self.size, at_least=1)
         validate.integer(image_token=self.image_token, at_least=0)
         if isinstance(self.processor, str | Path) and not self._rule:
-            logging.getLogger(__name__).warning(
-                "processor: %s is ignored, since it is a name; load it with "
-                "AutoProcessor.from_pretrained",
-                validate.safe_repr(self.processor),
+            raise InvalidArgumentError(
+                "processor: must be a processor, got the name "
+                f"{validate.safe_repr(self.processor)}; load it with "
+                "AutoProcessor.from_pretrained, or leave it out"
             )
 
     def _sample_texts(self) -> list[Text]:
