@@ -53,13 +53,12 @@ def test_different_trainings_with_equal_entries_are_not_merged(change):
     assert_refused(one.train(1), unlearn(other, REQUEST, FineTune(rounds=1)))
 
 
-def test_different_continuations_of_one_training_are_not_merged(caplog):
+def test_different_continuations_of_one_training_are_not_merged():
     run = trained()
     changed = run.replaced(config=replace(run.config, trainer=WIDER)).train(1)
     assert_refused(run.train(1), changed)
     for same in (run, trained(evaluate_every=1)):
         assert same.ledger.merge(changed.ledger).entries == changed.ledger.entries
-    assert "merge" not in caplog.text
 
 
 def test_one_attempt_on_different_trainings_is_not_merged():
@@ -76,17 +75,29 @@ def test_one_attempt_on_different_trainings_is_not_merged():
 
 
 @pytest.mark.long
-def test_a_stored_run_knows_its_training(tmp_path, caplog):
+def test_a_stored_run_knows_its_training(tmp_path):
     run = trained(folder=tmp_path / "run")
     outcome = unlearn(run, REQUEST, FineTune(rounds=1), folder=run.folder)
     loaded = load_run(run.folder)
     for stored in (run, outcome, loaded, *load_outcomes(loaded)):
         assert_refused(stored, trained("star"))
         assert stored.ledger.merge(trained().ledger).entries == stored.ledger.entries
-    assert "merge" not in caplog.text
-    PrivacyLedger.load(loaded.ledger.path).merge(run.ledger)
-    assert "could not be verified" in caplog.text
     commit_outcome(outcome)
     committed = load_run(run.folder)
     assert_refused(committed, trained(trainer=WIDER))
     assert committed.ledger.merge(outcome.ledger).entries == outcome.ledger.entries
+
+
+@pytest.mark.parametrize("trainer", [PRIVATE, SimulationConfig.plain().trainer])
+def test_the_files_of_two_trainings_do_not_count_as_one(
+    trainer, tmp_path, fresh_secrets
+):
+    files = []
+    for name in "ab":
+        run = trained(trainer=trainer)
+        source = run if trainer is PRIVATE else unlearn(run, REQUEST, "newton-fisher")
+        source.ledger.save(tmp_path / name)
+        files.append(PrivacyLedger.load(tmp_path / name))
+    assert files[0].entries == files[1].entries
+    with pytest.raises(InvalidArgumentError, match="cannot be verified"):
+        files[0].merge(files[1])

@@ -234,9 +234,11 @@ def test_a_delta_as_large_as_one_row_is_warned_of_beside_it(run):
     with pytest.warns(UserWarning, match=words):
         outcome = unlearn(run, THREE[0], NewtonFisher(delta=0.2))
     assert any(note.startswith("weak: δ = 0.2") for note in outcome.certificate.notes)
-    # Of several owners the one with the fewest rows counts; 1/n itself is too much.
-    with pytest.warns(UserWarning, match="n = 7 samples of peer 1"):
-        unlearn(run, THREE, NewtonFisher(delta=1 / 7), coalesce=True)
+    # Of several owners the one with the most rows counts; 1/n itself is too much.
+    most = max(run.data.sizes[request.peers[0]] for request in THREE)
+    assert most > 7
+    with pytest.warns(UserWarning, match=f"n = {most} samples"):
+        unlearn(run, THREE, NewtonFisher(delta=1 / most), coalesce=True)
     fine = unlearn(run, THREE[0], NewtonFisher(delta=0.14))
     assert not any("1/n" in note for note in fine.certificate.notes)
 
