@@ -196,8 +196,8 @@ class LocalSteps:
         """Return a copy with a custom learning-rate schedule as ``lr_steps``.
 
         Only a scheduler's learning rates are used, and all parameter groups must have
-        the same rate. A scheduler that also changes momentum or weight decay causes a
-        warning, so give ``OneCycleLR`` and ``CyclicLR`` ``cycle_momentum=False``.
+        the same rate. A scheduler that also changes momentum or weight decay is
+        refused, so give ``OneCycleLR`` and ``CyclicLR`` ``cycle_momentum=False``.
 
         Args:
             schedule: A function from the round (from 0) to a factor on

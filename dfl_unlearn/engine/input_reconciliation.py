@@ -82,8 +82,7 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
     names, labels = data.peer_names, topology.labels
     if names is None or topology.n != data.n:
         return topology, data
-    shared = count_matching_peer_names(data, labels)
-    if shared == data.n:
+    if count_matching_peer_names(data, labels) == data.n:
         return topology, data.arranged(labels)
     numbers = tuple(map(str, range(data.n)))
     if labels == numbers:
@@ -91,21 +90,13 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
     ours, theirs = [*map(visible_name, names)], [*map(visible_name, labels)]
     if names == numbers or ours == theirs:  # the labels may come from these names
         return topology, data
-    if shared or set(map(str.casefold, ours)) & set(map(str.casefold, theirs)):
-        raise DataError(
-            "data: must use the same peer names as the topology, got "
-            f"{validate.safe_repr(sorted(set(names) - set(labels))[:10])} where the "
-            "topology has "
-            f"{validate.safe_repr(sorted(set(labels) - set(names))[:10])}; spell them "
-            "identically"
-        )
-    _log.warning(
-        "data: no peer name matches a vertex name, so they are paired by position, "
-        "%s with %s and so on; use identical names to pair them by name",
-        validate.safe_repr(names[0]),
-        validate.safe_repr(labels[0]),
+    raise DataError(
+        "data: must use the same peer names as the topology, got "
+        f"{validate.safe_repr(sorted(set(names) - set(labels))[:10])} where the "
+        f"topology has {validate.safe_repr(sorted(set(labels) - set(names))[:10])}; "
+        "spell them identically, or pair the peers by position with "
+        "dataclasses.replace(data, peer_names=None)"
     )
-    return topology, data
 
 
 def owner_refusal(data: PeerData, model: object) -> UnsupportedModelError | None:
@@ -207,12 +198,6 @@ def _numbered_like_outputs(model: object, data: PeerData) -> PeerData:
             outputs,
         )
         return data
-    _log.warning(
-        "labels: keep their own numbers in run.data, since the model has %d outputs; "
-        "to renumber them from 0, give the data classes=%s",
-        outputs,
-        validate.safe_repr(data.classes),
-    )
     return with_original_labels(data, outputs)
 
 
@@ -229,18 +214,11 @@ def check_batches(data: PeerData, model: FlatModel, config: SimulationConfig) ->
             model.coupling,
         )
     size, sizes = config.local.batch_size, data.sizes
-    single = (sizes if size is None else sizes % size) == 1
     if model.least_batch > 1 and (size == 1 or sizes.max() == 1):
         raise InvalidArgumentError(
             "local.batch_size: must give batch normalization at least 2 samples, got "
             "batches of 1; raise it, or use FlatModel.from_module(module, loss, "
             "batch_norm='replace')"
-        )
-    if model.least_batch > 1 and single.any():
-        _log.warning(
-            "local.batch_size: leaves a last batch of one sample at %d peers, which "
-            "batch normalization cannot normalize; that batch has no gradient",
-            single.sum(),
         )
 
 

@@ -7,7 +7,6 @@ inferred.
 
 import copy
 import logging
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
@@ -135,8 +134,6 @@ def _fitted_to_data(
             "model: starts from the weights of its module; "
             "FlatModel.from_module(..., start='fresh') draws new ones"
         )
-    if plain and data.num_classes == 0:
-        _warn_if_binary_targets(labels)
     own = type(given) is FlatModel and given.recipe is None and given.structure is None
     if not own or given.loss_name not in ("custom", "binary-logistic"):
         return given
@@ -148,8 +145,6 @@ def _fitted_to_data(
         given = given.with_signed_labels()
         trial = ModelDryRun.of(given, inputs, labels, data.num_classes)
     one = trial.one_output()
-    if data.num_classes == 0 and trial.infer_output_meaning() != "number":
-        _warn_if_binary_targets(labels)
     if one == given.one_output:
         return given
     found = copy.copy(given)
@@ -218,18 +213,6 @@ def _reject_standardized_indices(given: object, data: LabelledData) -> None:
             f"{validate.safe_repr(name)}, which the table standardizes; give "
             'from_table statistics="none", or statistics={column: (mean, deviation)} '
             "for the other columns only"
-        )
-
-
-def _warn_if_binary_targets(labels: Tensor) -> None:
-    """Warn if regression targets look like class labels."""
-    if bool(((labels == 0) | (labels == 1)).all()):
-        warnings.warn(
-            "labels: are the floats 0 and 1, so this is a regression and its metrics "
-            "are squared errors, not accuracies; if they are classes, give them as "
-            "int64 (labels.long())",
-            UserWarning,
-            stacklevel=3,
         )
 
 

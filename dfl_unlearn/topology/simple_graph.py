@@ -126,9 +126,6 @@ def build_simple_graph(
     if largest_component:
         kept = _links.largest_component_vertices(links)
         if len(kept) < links.n:
-            _links.warn_ambiguous_input(
-                f"{source}: kept the largest component, {len(kept)} of {links.n} peers"
-            )
             links = _links.renumbered_subgraph(links, kept.tolist())
     graph = _links.build_networkx_graph(links)
     if mixing is None and links.attributes and has_mixing_weights(graph):

@@ -1,5 +1,7 @@
 """Network, data and model that were made apart are fitted to each other."""
 
+from dataclasses import replace
+
 import networkx as nx
 import pytest
 import torch
@@ -70,10 +72,13 @@ def test_names_that_nearly_fit_are_refused(names):
         simulate(nx.path_graph(names), NAMED, "logistic", SHORT)
 
 
-def test_pairing_by_order_is_said(caplog):
-    run = simulate(nx.path_graph(["n0", "n1", "n2"]), NAMED, "logistic", SHORT)
-    assert run.data is NAMED
-    assert "by position, 'ann' with 'n0'" in caplog.text
+def test_peers_with_other_names_are_paired_by_position_only_on_request():
+    graph = nx.path_graph(["n0", "n1", "n2"])
+    with pytest.raises(DataError, match="peer_names=None"):
+        simulate(graph, NAMED, "logistic", SHORT)
+    run = simulate(graph, replace(NAMED, peer_names=None), "logistic", SHORT)
+    assert run.topology.labels == ("n0", "n1", "n2")
+    assert run.data.sizes.tolist() == NAMED.sizes.tolist()
 
 
 # --- labels --------------------------------------------------------------------------

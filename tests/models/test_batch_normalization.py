@@ -240,11 +240,9 @@ def test_kernels_that_batch_peers_refuse(kernel):
         simulate("ring", data(), model(), replace(CONFIG, kernel=kernel))
 
 
-def test_a_batch_of_one_sample_is_announced_and_skipped(caplog):
+def test_a_batch_of_one_sample_is_skipped():
     one_epoch = replace(CONFIG, rounds=1, local=LocalSteps(epochs=1, batch_size=4))
-    with caplog.at_level(logging.WARNING):
-        run = simulate("ring", data(rows=9), model(), one_epoch)
-    assert "last batch of one sample at 4 peers" in caplog.text
+    run = simulate("ring", data(rows=9), model(), one_epoch)
     assert run.module(0)[1].num_batches_tracked == 2
     with pytest.raises(InvalidArgumentError, match="at least 2 samples"):
         simulate(

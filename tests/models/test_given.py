@@ -313,18 +313,6 @@ def test_something_else_than_a_model_is_refused():
 
 
 @pytest.mark.parametrize(
-    "model",
-    [
-        dense(4, 1),
-        FlatModel.from_module(dense(4, 1), lambda z, y: per_row(z[:, 0], y)),
-    ],
-)
-def test_classes_given_as_floats_are_doubted(model):
-    with pytest.warns(UserWarning, match=r"floats 0 and 1, .*labels\.long"):
-        as_model(model, data_of("floats"))
-
-
-@pytest.mark.parametrize(
     ("module", "loss", "layer"),
     [
         (nn.Sequential(dense(4, 2), nn.Softmax(dim=1)), "cross-entropy", "softmax"),

@@ -82,8 +82,7 @@ def test_peers_outside_the_largest_component_can_be_dropped(tmp_path):
     path = write(tmp_path, rows=[(1000, 7, 8), *ROWS])
     with pytest.raises(errors.TopologyError, match="largest_component"):
         load_contacts(path, window=60)
-    with pytest.warns(UserWarning, match="largest component"):
-        topology, schedule = load_contacts(path, window=60, largest_component=True)
+    topology, schedule = load_contacts(path, window=60, largest_component=True)
     assert (topology.n, schedule.networks) == (6, MINUTES)
 
 

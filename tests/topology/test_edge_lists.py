@@ -89,11 +89,11 @@ READ = {
     # directions
     "both directions": (
         "0 1\n1 0\n1 2\n2 1\n",
-        (*PATH[:2], "read as undirected: each edge is given in both directions"),
+        PATH,
     ),
     "both directions with weights": (
         "a b 2.5\nb c 1\nb a 2.5\nc b 1\n",
-        (*WEIGHED[:2], "read as undirected: each edge is given in both directions"),
+        WEIGHED,
     ),
     # order
     "zeros in front": ("08 09\n09 10\n", ("08 09 10", "08-09 09-10", "")),
@@ -109,7 +109,7 @@ READ = {
         (
             "Bern Z\u00fcrich",
             "Bern-Z\u00fcrich",
-            "read as undirected: each edge is given in both directions",
+            "",
         ),
     ),
     "names that look alike": (
@@ -279,7 +279,6 @@ def test_numbers_of_savetxt_and_of_frames_are_the_same_peers(tmp_path):
     ],
     ids=["a time's name", "column names", "column names, numbers", "a matrix's names"],
 )
-@pytest.mark.filterwarnings("ignore:.*largest component")
 def test_first_edges_are_not_taken_for_a_header(text, tmp_path):
     (path := tmp_path / "graph.csv").write_text(text)
     graph = nx.from_pandas_edgelist(pd.read_csv(path, header=None, dtype=str), 0, 1)

@@ -93,8 +93,7 @@ def test_the_remedies_work_on_a_graph():
     arcs = Topology.from_graph(nx.DiGraph([(0, 1), (1, 2)]), make_undirected=True)
     assert arcs.edges.tolist() == [[0, 1], [1, 2]]
     pieces = nx.Graph([("a", "b"), ("c", "d"), ("d", "e")])
-    with pytest.warns(UserWarning, match="kept the largest component, 3 of 5 peers"):
-        kept = Topology.from_graph(pieces, largest_component=True)
+    kept = Topology.from_graph(pieces, largest_component=True)
     assert kept.labels == ("c", "d", "e")
 
 

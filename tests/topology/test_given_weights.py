@@ -186,8 +186,7 @@ def test_weights_that_leave_a_choice_are_refused():
 def test_weights_follow_their_peers_through_renumbering_and_saving(tmp_path):
     graph = nx.relabel_nodes(graph_of(ROWS), {0: 30, 1: 10, 2: 40, 3: 20})
     graph.add_edge(5, 5, weight=1.0)
-    with pytest.warns(UserWarning, match="kept the largest component"):
-        found = Topology.from_graph(graph, "user", largest_component=True)
+    found = Topology.from_graph(graph, "user", largest_component=True)
     assert_weights(found, ROWS[np.ix_([1, 3, 0, 2], [1, 3, 0, 2])])
     save_graph(found, tmp_path / "g.graphml")
     again = load_topology(tmp_path / "g.graphml", mixing="user", directed=True)

@@ -252,8 +252,4 @@ def test_the_largest_component_is_kept_when_asked(tmp_path):
     text = "a b\nc d\nd e\ne c\nf g\n"
     with pytest.raises(DisconnectedGraphError, match="largest_component=True"):
         read(tmp_path, text)
-    assert read(tmp_path, text, largest_component=True) == (
-        "c d e",
-        "c-d c-e d-e",
-        "kept the largest component, 3 of 7 peers",
-    )
+    assert read(tmp_path, text, largest_component=True) == ("c d e", "c-d c-e d-e", "")

@@ -1,7 +1,6 @@
 """Conversion of custom learning-rate schedules to serializable tables."""
 
 import copy
-import logging
 import warnings
 from collections.abc import Callable, Iterator
 
@@ -13,7 +12,6 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 Schedule = Callable[[int], float] | LRScheduler
 
-_LOG = logging.getLogger(__name__)
 _RATES = ("params", "param_names", "lr", "initial_lr", "max_lr", "min_lr", "swa_lr")
 _LEAST = 1e-12  # replaces the factor 0, since rate 0 marks a peer without samples
 
@@ -72,13 +70,11 @@ def _scheduler_learning_rates(scheduler: LRScheduler, rounds: int) -> Iterator[f
         yield found.pop()
     varying = sorted(name for name, values in settings.items() if len(values) > 1)
     if varying or getattr(scheduler, "cycle_momentum", False):
-        _LOG.warning(
-            "schedule: only the learning rates of %s are used, but it also sets %s by "
-            "round or by group of parameters, so training differs from PyTorch's; make "
-            "it for an optimizer with one group, give OneCycleLR and CyclicLR "
-            "cycle_momentum=False, and set constant values in LocalSteps",
-            type(scheduler).__name__,
-            " and ".join(varying) or "the momentum",
+        raise InvalidArgumentError(
+            f"schedule: must set only the learning rate, got {type(scheduler).__name__}"
+            f", which also sets {' and '.join(varying) or 'the momentum'} by round or "
+            "by group of parameters; give OneCycleLR and CyclicLR cycle_momentum=False,"
+            " use an optimizer with one group, and set constant values in LocalSteps"
         )
 
 

@@ -13,11 +13,7 @@ import numpy as np
 
 from dfl_unlearn.errors import InputFileError, TopologyError
 from dfl_unlearn.topology.readers.adjacency_matrix import try_parse_matrix
-from dfl_unlearn.topology.readers.edge_arrays import (
-    EdgeArrays,
-    edges_from_networkx,
-    warn_ambiguous_input,
-)
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, edges_from_networkx
 from dfl_unlearn.topology.readers.node_name_order import (
     is_count,
     is_number,
@@ -86,10 +82,6 @@ def read_edge_list(text: str, where: str, *, order: str, arcs: bool) -> EdgeArra
     keys = np.sort(links.tails * links.n + links.heads)
     has_reverses = np.array_equal(keys, np.unique(links.heads * links.n + links.tails))
     both_ways = has_reverses and not arcs and bool((links.tails != links.heads).any())
-    if both_ways:
-        warn_ambiguous_input(
-            f"{where}: read as undirected: each edge is given in both directions"
-        )
     return replace(links, directed=arcs or both_ways)
 
 

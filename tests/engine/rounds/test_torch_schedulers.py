@@ -22,18 +22,17 @@ OPTIMIZERS = {"sgd": partial(torch.optim.SGD, momentum=0.9), "adam": torch.optim
 @pytest.mark.parametrize("cycle", CYCLES)
 @pytest.mark.parametrize(("name", "setting"), [("sgd", "momentum"), ("adam", "betas")])
 @pytest.mark.parametrize("chained", [False, True])
-def test_a_cycled_momentum_is_reported(cycle, name, setting, chained, caplog):
+def test_a_cycled_momentum_is_refused(cycle, name, setting, chained):
     scheduler = CYCLES[cycle](OPTIMIZERS[name]([torch.zeros(1)], lr=0.1))
     if chained:
         scheduler = lr_scheduler.ChainedScheduler([scheduler])
-    assert LocalSteps(optimizer=name).scheduled(scheduler, 12).lr_steps
-    assert f"also sets {setting} by round" in caplog.text
-    assert "cycle_momentum=False" in caplog.text
+    with pytest.raises(InvalidArgumentError, match=f"{setting}.*cycle_momentum=False"):
+        LocalSteps(optimizer=name).scheduled(scheduler, 12)
 
 
 @pytest.mark.parametrize("cycle", CYCLES)
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_without_the_cycle_of_momentum_training_is_pytorchs(cycle, name, caplog):
+def test_without_the_cycle_of_momentum_training_is_pytorchs(cycle, name):
     torch.manual_seed(0)
     x, y, module = torch.randn(20, 3), torch.arange(20) % 2, nn.Linear(3, 2)
     optimizer = OPTIMIZERS[name](module.parameters(), lr=0.1)
@@ -41,7 +40,6 @@ def test_without_the_cycle_of_momentum_training_is_pytorchs(cycle, name, caplog)
     momentum = optimizer.defaults.get("momentum", 0.0)
     local = LocalSteps(optimizer=name, momentum=momentum, batch_size=None)
     config = SimulationConfig.plain(rounds=12, local=local.scheduled(scheduler, 12))
-    assert not caplog.text
     data = PeerData.from_tensors([(x, y)] * 2, test=(x, y))
     run = simulate("complete", data, module, config)
     for _ in range(12):
@@ -52,7 +50,7 @@ def test_without_the_cycle_of_momentum_training_is_pytorchs(cycle, name, caplog)
     torch.testing.assert_close(run.module(0).state_dict(), module.state_dict())
 
 
-def test_groups_of_parameters_with_their_own_settings_are_not_merged_in_silence(caplog):
+def test_groups_of_parameters_with_their_own_settings_are_refused():
     def scheduled(**own):
         groups = [{"params": [torch.zeros(1)]}, {"params": [torch.zeros(1)], **own}]
         scheduler = lr_scheduler.StepLR(torch.optim.SGD(groups, lr=0.1), 2)
@@ -61,6 +59,5 @@ def test_groups_of_parameters_with_their_own_settings_are_not_merged_in_silence(
     with pytest.raises(InvalidArgumentError, match=r"\[0.1, 0.2\].*one group"):
         scheduled(lr=0.2)
     scheduled()
-    assert not caplog.text
-    scheduled(weight_decay=0.1)
-    assert "also sets weight_decay" in caplog.text
+    with pytest.raises(InvalidArgumentError, match="also sets weight_decay"):
+        scheduled(weight_decay=0.1)
