@@ -35,6 +35,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import compare_protocols
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.simulation.training.learning_check import NOT_LEARNED
 
 PEER = ForgetRequest.whole_peer(2)
 DATA = PeerData.load("digits", 3, dataset_options={"rows": 120, "test_rows": 60})
@@ -285,11 +286,8 @@ def test_a_reference_value_that_depends_on_the_protocol_is_in_a_note(table_of):
         ) in " ".join(result.notes)
 
 
-@pytest.mark.parametrize(
-    ("learning_rate", "cause", "not_the_cause"),
-    [(1e-7, "learned too little", "similar"), (0.5, "similar", "learned too little")],
-)
-def test_an_unchanged_forget_accuracy_is_explained(learning_rate, cause, not_the_cause):
+@pytest.mark.parametrize(("learning_rate", "has_learned"), [(1e-7, False), (0.5, True)])
+def test_an_unchanged_forget_accuracy_is_noted(learning_rate, has_learned):
     labels = torch.arange(40) % 4
     parts = [(3 * torch.eye(4)[labels], labels)] * 3
     data = PeerData.from_tensors(parts, test=parts[0])
@@ -299,8 +297,7 @@ def test_an_unchanged_forget_accuracy_is_explained(learning_rate, cause, not_the
     module = torch.nn.Linear(4, 4)
     torch.nn.init.zeros_(module.weight)
     module.bias.data = torch.tensor([1.0, 0, 0, 0])
-    notes = " ".join(
-        compare(simulate("ring", data, module, config), PEER, "retrain").notes
-    )
-    assert cause in notes
-    assert not_the_cause not in notes
+    result = compare(simulate("ring", data, module, config), PEER, "retrain")
+    kinds = {note.kind for note in result.notes}
+    assert "uninformative" in kinds
+    assert (NOT_LEARNED not in kinds) == has_learned

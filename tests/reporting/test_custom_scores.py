@@ -19,7 +19,7 @@ from dfl_unlearn import (
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.figure_data.retraining_gap import retraining_gaps
 from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_test_set
-from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
+from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
 
 PEER = ForgetRequest.whole_peer(1)
 CONFIG = SimulationConfig.plain(rounds=30, evaluate_every=1)

@@ -1,6 +1,7 @@
 """A frame has what varied, a plot takes any of its columns, and prints are short."""
 
 import math
+import re
 
 import pytest
 import torch
@@ -62,7 +63,7 @@ def test_a_column_of_words_is_an_overlay(study, overlay):
 def test_an_error_names_no_dotted_path(study, options):
     with pytest.raises(InvalidArgumentError, match="protocol") as caught:
         study.plot(name="lines", **options)
-    assert ".0" not in str(caught.value)
+    assert not re.search(r"\w\.\w", str(caught.value))
 
 
 def test_a_frame_has_the_settings_that_follow_from_an_axis():

@@ -263,7 +263,7 @@ def assert_means(frame, table, keys, metric):
 def test_a_studys_figures_show_its_frame_under_the_users_names(kind, axes, tmp_path):
     result = study(kind, axes, tmp_path / "study")
     table = result.to_frame()
-    settings = {"training.rounds": "rounds", "training.learning_rate": "learning-rate"}
+    settings = {name: name for name in ("rounds", "learning-rate")}
     point = {"series": "method", **dict([*settings.items()][:axes])}
     for name in ("comparison", "lines", "heat", "recovery", "gap-cost"):
         if name == "heat" and axes == 1:

@@ -47,8 +47,11 @@ _SHARED_NOISE = Note(
     "the gap of a protocol that draws new noise, such as retrain, includes that noise.",
     "shared-noise",
 )
-_NEAR_CHANCE = 0.05
-_LEAST_SAMPLES = 10  # for a conclusion from an accuracy
+_UNINFORMATIVE = Note(
+    "Even retraining hardly changes the forget accuracy, so that column cannot show "
+    "unlearning here.",
+    "uninformative",
+)
 
 
 def measured_trials(
@@ -167,9 +170,7 @@ def _setting_notes(
     if sign:
         yield _unconverged_note(run, sign)
     if _retraining_changes_nothing(scores):
-        samples = request.size(run.data)
-        text = _uninformative_forget_accuracy_note(run, scores["before"], samples)
-        yield Note(text, "uninformative")
+        yield _UNINFORMATIVE
 
 
 def _weak_privacy_notes(run: TrainedRun) -> Iterator[Note]:
@@ -237,28 +238,3 @@ def _retraining_changes_nothing(scores: Worlds) -> bool:
         for world in ("before", "reference")
     )
     return {TRIGGER, CLASS}.isdisjoint(scores["before"]) and abs(before - again) < 0.01
-
-
-def _uninformative_forget_accuracy_note(
-    run: TrainedRun, before: Mapping[str, float], samples: int
-) -> str:
-    """Explain why the original and the retrained model have one forget accuracy."""
-    start = "Even retraining hardly changes the forget accuracy"
-    labels = run.data.test.labels
-    is_small = min(samples, len(labels)) < _LEAST_SAMPLES
-    if not run.data.num_classes or run.data.label_columns or is_small:
-        return f"{start}, so that column cannot show unlearning here."
-    chance = int(labels.bincount().max()) / len(labels)
-    part = min(("test", "forget"), key=lambda s: before.get(f"{s}-accuracy", 1))
-    if (accuracy := before[f"{part}-accuracy"]) < chance + _NEAR_CHANCE:
-        return (
-            f"{start}. The original model has a {part} accuracy of only "
-            f"{100 * accuracy:.1f} %, and always predicting the most frequent class "
-            f"scores {100 * chance:.1f} % on the test set. It may have learned too "
-            "little to forget; train for more rounds, or change the learning rate."
-        )
-    return (
-        f"{start}, because the retain set contains similar samples. That column cannot "
-        "show unlearning here; to see an effect, plant a backdoor or forget a whole "
-        "class."
-    )

@@ -11,8 +11,6 @@ from dfl_unlearn.unlearning.summary.forgetting_scores import (
     note_on_outcome,
 )
 
-__all__ = ["forgetting_note", "outcome_forgetting_note"]
-
 
 def outcome_forgetting_note(name: str, outcome: Outcome, table: ResultsTable) -> str:
     """Return ``forgetting_note`` for an outcome and its metrics."""

@@ -38,7 +38,7 @@ def test_figures_count_the_samples_of_a_request():
     assert titles_of(figure) == [f"forget set = {size}" for size in sizes]
     for where in {"forget.0": "indices=[0, 2]"}, {"indices": "[0, 2]"}:
         frame = result.plot(name="lines", axis="rounds", where=where).frame()
-        assert set(frame["forget.0"].dropna()) == {"2 samples of peer 1"}
+        assert set(frame["request"].dropna()) == {"2 samples of peer 1"}
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,7 @@ def test_the_name_request_stands_for_the_axis_of_requests(groups):
     assert list(legend_of(figure))[:3] == sizes
     for wanted, shown in (sizes[1], sizes[1:2]), ("r0", sizes):
         figure = groups.plot(name="lines", axis="request", where={"request": wanted})
-        assert list(figure.frame()["forget.0"].dropna().unique()) == shown
+        assert list(figure.frame()["request"].dropna().unique()) == shown
 
 
 def test_a_plot_selects_a_request_by_the_words_that_it_shows():
@@ -65,7 +65,7 @@ def test_a_plot_selects_a_request_by_the_words_that_it_shows():
     study = STUDY | {"request": requests, "protocols": ["fine-tune"], "seeds": [0]}
     result = dfl.benchmark(["star", "path"], **study)
     frame = result.plot(name="lines", where={"request": "peer=leaf"}).frame()
-    assert set(frame["forget.0"].dropna()) == {"peer=leaf"}
+    assert set(frame["request"].dropna()) == {"peer=leaf"}
     where = {"request": "peer leaf"}
     settings = set(result.plot(name="comparison", where=where).frame()["setting"])
     assert settings == {f"{name}: forgetting peer leaf" for name in ("star", "path")}

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
+from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
 
 NOTHING, MAYBE, CERTIFIED = "forgot almost nothing", "may have forgotten", "refutes"
 PART = "only in part"

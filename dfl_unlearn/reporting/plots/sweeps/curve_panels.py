@@ -58,6 +58,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepCurve,
     SweepLines,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import column_name
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 
@@ -311,7 +312,7 @@ class _Painter:
 
 def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
     """Yield one row per point; ``epsilon`` is empty without a guarantee."""
-    panel = layer.title(sweep)
+    panel, along = layer.title(sweep), column_name(sweep.view, scale.axis)
     for curve in layer.curves:
         points = zip(curve.lines, curve.values, curve.claims, strict=True)
         for k, (line, value, claim) in enumerate(points):
@@ -321,9 +322,9 @@ def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
             yield {
                 "panel": panel,
                 "series": curve.name,
-                **line.setting,
+                **sweep.as_columns(line.setting),
                 "protocol": line.setting["protocol"] and line.group[1],
-                **({scale.axis: scale.value_at(curve.x[k])} if curve.x else {}),
+                **({along: scale.value_at(curve.x[k])} if curve.x else {}),
                 "metric": line.metric,
                 "mean": value.mean,
                 "spread": value.spread,
@@ -336,5 +337,5 @@ def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:
     same = {"panel": panel, "metric": layer.first.metric, "claim": NO_REQUEST}
     for series in (*layer.retrained, *layer.before):
         for x, mean in zip(series.x.tolist(), series.y.tolist(), strict=True):
-            at = {scale.axis: scale.value_at(x)}
+            at = {along: scale.value_at(x)}
             yield {**same, "series": series.name, **at, "mean": mean}

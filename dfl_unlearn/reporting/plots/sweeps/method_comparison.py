@@ -58,7 +58,7 @@ from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mo
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
-from dfl_unlearn.unlearning.cost import TIME
+from dfl_unlearn.unlearning.cost import COST_COLUMNS, TIME
 
 # By how much each says about a method; a figure shows as many as fit.
 _USUAL = ("test-", "attack-success", "forget-", "cost-gradient", "mia-")
@@ -163,7 +163,8 @@ def _select_columns(
     metrics: Sequence[str] | None,
     most: int,
 ) -> list[Column]:
-    known = {column.metric: column for column in table.columns}
+    costs = (Column.of(name, name.removeprefix("cost-")) for name in COST_COLUMNS)
+    known = {column.metric: column for column in (*costs, *table.columns)}
     if metrics is not None:
         check_metrics(metrics, list(known))
         return [known[name] for name in metrics]

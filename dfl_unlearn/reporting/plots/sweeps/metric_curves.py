@@ -39,6 +39,7 @@ from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    column_name,
     overlay_column,
     short_names,
 )
@@ -198,8 +199,8 @@ def heat(
         lambda: (
             {
                 "series": name,
-                across: shown.across.values[i],
-                up: shown.up.values[j],
+                column_name(view, across): shown.across.values[i],
+                column_name(view, up): shown.up.values[j],
                 "metric": metric,
                 "mean": mean,
                 "claim": shown.claims[name][j, i],

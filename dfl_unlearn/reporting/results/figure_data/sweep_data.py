@@ -36,6 +36,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     Where,
+    column_name,
     matching,
     with_full_names,
 )
@@ -216,6 +217,12 @@ class SweepLines:
             )
             for name in self._further_columns
         }
+
+    def as_columns(self, setting: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a setting by a frame's names, without the kinds of whole values."""
+        kinds = {f"{axis}.use" for axis in self.axes}
+        named = {axis: x for axis, x in setting.items() if axis not in kinds}
+        return {column_name(self.view, axis): x for axis, x in named.items()}
 
     def path(self, name: str) -> str:
         """Return the dotted path of an axis or a dimension."""

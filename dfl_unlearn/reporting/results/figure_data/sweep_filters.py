@@ -51,15 +51,17 @@ def overlay_column(view: SweepView, name: str | None) -> str | None:
     return axis_or_dimension(view, name)
 
 
+def column_name(view: SweepView, axis: str) -> str:
+    """Return the name of an axis or a dimension in frames, options and messages."""
+    own = [d.name for d in view.dimensions if d.path == axis and d.is_number]
+    word = own[0] if own else setting_word(axis)
+    meant = axis_or_dimension(view, word)
+    return word if word == "protocol" or axis in (meant, f"{meant}.use") else axis
+
+
 def short_names(view: SweepView, axes: Iterable[str]) -> str:
-    """List some axes or dimensions in a message, by the names that a plot takes."""
-    names = []
-    for axis in axes:
-        own = [d.name for d in view.dimensions if d.path == axis and d.is_number]
-        word = own[0] if own else setting_word(axis)
-        is_clear = word == "protocol" or axis_or_dimension(view, word) == axis
-        names.append(word if is_clear else axis)
-    return ", ".join(dict.fromkeys(names))
+    """List some axes or dimensions in a message."""
+    return ", ".join(dict.fromkeys(column_name(view, axis) for axis in axes))
 
 
 def _request_ids(view: SweepView) -> set[str]:
@@ -138,7 +140,7 @@ def matching(
         if axis == "protocol":
             hits = is_selected(values, wanted, methods)
         else:
-            word = short_names(view, [axis])
+            word = column_name(view, axis)
             meant = {x for one in wanted for x in _meant_values(word, one, values)}
             hits = [axis_value_text(value) in meant for value in values]
         kept = [old and hit for old, hit in zip(kept, hits, strict=True)]
@@ -171,7 +173,7 @@ def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
 
 def _meant_values(axis: str, wanted: Any, values: Sequence[Any]) -> list[str]:
     aliases = {axis_value_text(x): getattr(x, "aliases", ()) for x in values}
-    text, known = axis_value_text(wanted), list(aliases)
+    text, known = axis_value_text(wanted), list(filter(None, aliases))
     spellings = {text, str(wanted), f"{text}.0", f"[{text}]", shortened(text)}
     found = [k for k in known if k in spellings]
     found = found or [k for k in known if spellings.intersection(aliases[k])]

@@ -17,7 +17,10 @@ from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    chooses_protocol,
+    varies_epsilon,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
@@ -189,9 +192,11 @@ def _other_settings(
     ]
     along = [name for name in changing if _states_epsilon(sweep, name)] or changing[:1]
     fixed = [overlay] if overlay else []
-    for axis in sweep.axes:  # an axis stays whole if it can
+    for axis in sweep.axes:
+        # An axis stays whole, unless that would cut a curve, also another protocol's.
         parts = sweep.parts_of(axis)
-        names = [axis] if {*along, overlay}.isdisjoint(parts) else parts
+        is_whole = {*along, overlay}.isdisjoint(parts) and not chooses_protocol(axis)
+        names = [axis] if is_whole else parts
         fixed += [x for x in names if x not in (*along, overlay) and not is_others(x)]
     apart = fixed
     for name in reversed([one for one in fixed if one != overlay]):

@@ -33,7 +33,6 @@ from dfl_unlearn.experiment.sweeps.search_design import (
     protocol_from_table,
     search_space_of,
 )
-from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
@@ -42,6 +41,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
 )
 from dfl_unlearn.unlearning.single_model.interface import Budget, methods, takes_rows
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
+from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
 
 SAMPLES = ForgetRequest.samples(1, [0, 3, 5])
 SCALE = SearchScale(rounds=100, batches=400, learning_rate=0.1, max_cost=0.5)
