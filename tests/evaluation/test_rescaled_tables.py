@@ -50,23 +50,18 @@ def test_a_model_that_cannot_be_converted_has_no_distance():
 
 
 @pytest.mark.parametrize("protocol", ["retrain", "fine-tune"])
-def test_a_module_warns_exactly_if_it_takes_other_inputs(protocol, tmp_path, caplog):
+def test_a_module_takes_raw_rows_or_those_of_its_own_data(protocol, tmp_path):
     rows().to_csv(tmp_path / "rows.csv", index=False)
     run = trained(table=tmp_path / "rows.csv", folder=tmp_path / "run")
-
-    def warns(source, preprocess=False):
-        caplog.clear()
-        source.module(1, preprocess=preprocess)
-        return "outcome.data.test.inputs" in caplog.text
-
     outcome = dfl.unlearn(run, REQUEST, protocol, reference=True)
-    assert not warns(run)
-    assert not warns(dfl.load_run(run.folder))
     committed = dfl.commit_outcome(outcome)
     sources = [outcome, outcome.reference, committed, dfl.load_run(run.folder)]
     committed.erase()
     for source in (*sources, dfl.load_run(run.folder)):
-        assert warns(source) == (protocol == "retrain")
         with pytest.raises(dfl.errors.InvalidArgumentError, match=r"^preprocess: "):
             source.module(1)
-        assert not warns(source, True)
+        table = source.data.preprocessing
+        mean, deviation = table.statistics["y"]
+        scaled = source.module(1, preprocess=False)(table.transform(rows()))
+        raw = source.module(1, preprocess=True)(rows())
+        torch.testing.assert_close(scaled * deviation + mean, raw)
