@@ -1,44 +1,55 @@
-"""Sequential deletions until the privacy budget or the protocol rejects one.
+r"""Number of deletions that a privacy budget allows, and the resulting accuracy.
 
-The measurements behind ``deletion_capacity.py``, which describes the experiment.
+    python experiments/deletion_sequences.py                   # digits
+    python experiments/deletion_sequences.py --preset quick    # seconds
+
+The peer with the most samples deletes them one at a time. Each certified protocol
+continues until the run's ledger or the protocol refuses a request:
+
+- ``newton-fisher`` starts from the last release. It reveals nothing further about
+  earlier deletions, so each sample spends epsilon once, and the budget allows any
+  number of deletions;
+- ``newton-fisher, kept state`` continues from its stored noise-free model. Every later
+  release depends on the samples deleted earlier, and spends their budget;
+- ``fine-tune`` is descent-to-delete (full batches, constant learning rate, form cta).
+  If ``descent_rounds`` is too small for the noise of the previous release, it refuses
+  the second deletion.
+
+The releases that depend on one sample are Gaussian mechanisms of equal scale, so K of
+them compose to one with :math:`\sqrt K` times the sensitivity, and a budget allows
+
+.. math:: K = \lfloor (s(\varepsilon_{release}, \delta) / s(\varepsilon_{budget},
+    \delta))^2 \rfloor
+
+where s is the smallest noise scale for sensitivity 1 (``docs/derivations.md`` D1). The
+table shows K next to the measured number.
+
+The script also prints the value of ``capacity_formula.py``: how many samples a single
+Newton step with worst-case noise can unlearn at once before the loss rises by
+``tolerance``. On digits, that is less than one sample. The measured releases are
+instead calibrated to a public bound that is checked at each release.
+
+An l2 of 0.3 costs accuracy even before unlearning. It is this large because every bound
+divides by it: at the usual 0.01, hundreds of rounds of descent-to-delete do not reach
+the public bound.
+
+Writes ``steps.csv`` and ``table.csv`` to ``runs/deletion_sequences``.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
+from itertools import product
 
-from dfl_unlearn import (
-    ForgetRequest,
-    NewtonFisher,
-    PeerData,
-    RrDu,
-    SimulationConfig,
-    load_topology,
-    simulate,
-    unlearn,
-)
-from dfl_unlearn.accounting.calibrate import noise_multiplier_for
-from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
-from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.errors import (
-    GroupPrivacyError,
-    InvalidArgumentError,
-    MissingRecordError,
-    PrivacyBudgetExceededError,
-    RefusedError,
-)
+import pandas as pd
+from capacity_formula import deletion_capacity
+from settings import choose, folder_of
+
+import dfl_unlearn as dfl
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.simulation.simulator import peer_scores
-from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning.contracts import UnlearningProtocol
-from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
-DP = "dp-gossip"
 KEPT = "newton-fisher, kept state"
-"""Variant that stores the noise-free model, so each release spends budget again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,280 +57,164 @@ class Settings:
     """Training setup and deletion sequence.
 
     Attributes:
-        dataset: Registered name.
-        peers: Number of peers, on a random regular graph of degree ``degree``.
-        alpha: Dirichlet concentration of the classes.
+        peers: Number of non-IID peers, on a random 4-regular graph.
         l2: Strong convexity of the objective.
-        rounds: Training rounds, with learning rate ``rate`` and ``batch_size``.
+        rounds: Training rounds.
         releases: Values of epsilon per release.
         budgets: Bounds on a data owner's total epsilon towards one observer.
         delta: Delta of both releases and budgets.
-        cap: Public bound on the distance to the exact target (newton-fisher,
-            fine-tune).
-        descent_rounds: Rounds of fine-tuning per deletion, at ``descent_rate``.
-        dp_rounds: Rounds of private training, with sampling rate ``dp_share``, clipping
-            norm ``dp_clip`` and learning rate ``dp_rate``.
+        cap: Public bound on the distance to the exact target.
+        descent_rounds: Rounds of fine-tuning per deletion.
         tolerance: Increase in loss that ``deletion_capacity`` allows.
-        most: Maximum number of deletions in a sequence.
+        most: Length of the stream with kept state.
         most_free: The same for protocols that spend no budget on earlier deletions.
-        seeds: Seeds of the partition, training and forget set.
+        seeds: Seeds of the partition and of training.
     """
 
-    dataset: str = "digits"
     peers: int = 16
-    degree: int = 4
-    alpha: float = 0.5
     l2: float = 0.3
     rounds: int = 150
-    rate: float = 0.3
-    batch_size: int = 64
     releases: tuple[float, ...] = (0.25, 0.5)
     budgets: tuple[float, ...] = (1.0, 2.0)
     delta: float = 1e-5
     cap: float = 1e-3
     descent_rounds: int = 350
-    descent_rate: float = 0.05
-    dp_rounds: int = 150
-    dp_share: float = 0.05
-    dp_clip: float = 1.0
-    dp_rate: float = 0.3
     tolerance: float = 0.1
     most: int = 60
     most_free: int = 12
-    seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
-
-    def __post_init__(self) -> None:
-        """Reject a budget that is smaller than a single release.
-
-        Raises:
-            InvalidArgumentError: Naming both values.
-        """
-        if min(self.budgets, default=0) < max(self.releases, default=1):
-            raise InvalidArgumentError(
-                f"budgets: must be at least the largest of releases, got {self.budgets}"
-                f" and releases {self.releases}; raise budgets or lower releases"
-            )
+    seeds: tuple[int, ...] = (0, 1, 2)
 
 
-def of_seed(settings: Settings, seed: int) -> Iterator[dict[str, Any]]:
-    """Yield the table rows of one seed, ending with retraining."""
-    data = data_of(settings, seed)
-    peer = int(data.sizes.argmax())
-    longest = 1
-    for release in settings.releases:
-        for budget in settings.budgets:
-            named = {"release": release, "budget": budget, "seed": seed}
-            starts = trained(settings, data, seed, budget)
-            for name, (run, protocol) in protocols_of(
-                settings, starts, release
-            ).items():
-                most = settings.most if name == KEPT else settings.most_free
-                for row in sequence(settings, run, protocol, peer, most):
-                    longest = max(longest, row["deletions"])
-                    yield {"protocol": name, **named, **row}
-            yield from (
-                {"protocol": DP, **named, **row}
-                for row in private(settings, data, seed, release, budget, peer)
-            )
-    yield {"protocol": "retrain", "seed": seed, **retrained(starts[0], peer, longest)}
+FULL = Settings()
+QUICK = Settings(
+    peers=8,
+    rounds=30,
+    releases=(0.5,),
+    budgets=(1.0,),
+    cap=5e-3,
+    descent_rounds=400,
+    most=5,
+    most_free=4,
+    seeds=(0,),
+)
 
 
-def data_of(settings: Settings, seed: int) -> PeerData:
-    """Return the partitioned dataset."""
-    return PeerData.load(
-        settings.dataset,
-        peers=settings.peers,
-        partition="dirichlet",
-        alpha=settings.alpha,
-        seed=seed,
+def trained(settings: Settings, seed: int, budget: float) -> dfl.TrainedRun:
+    """Return a trained run whose ledger has a budget."""
+    n = settings.peers
+    data = dfl.PeerData.load(
+        "digits", peers=n, partition="dirichlet", alpha=0.5, seed=seed
     )
-
-
-def model_of(settings: Settings, data: PeerData, l2: float) -> Any:
-    """Return the softmax regression."""
     shape = tuple(data.store.inputs.shape[1:])
-    return models.build(
-        "logistic", input_shape=shape, num_classes=data.num_classes, l2=l2
-    )
-
-
-def trained(
-    settings: Settings, data: PeerData, seed: int, budget: float
-) -> tuple[TrainedRun, TrainedRun]:
-    """Return a trained run with a budget, and a variant for descent-to-delete.
-
-    The variant has the same parameters, and the training configuration that the proof
-    of descent-to-delete requires.
-    """
-    spend = PrivacyBudget(epsilon_max=budget, delta_max=settings.delta)
-    config = SimulationConfig.plain(
+    model = models.build("logistic", input_shape=shape, num_classes=10, l2=settings.l2)
+    config = dfl.SimulationConfig.plain(
         rounds=settings.rounds,
         seed=seed,
         evaluate_every=0,
-        privacy_budget=spend,
-        record=RecordPlan.for_protocols(RrDu),
-        local=LocalSteps(
-            batch_size=settings.batch_size,
-            learning_rate=settings.rate,
-            lr_schedule="cosine",
-        ),
+        privacy_budget=dfl.PrivacyBudget(epsilon_max=budget, delta_max=settings.delta),
+        local=dfl.LocalSteps(batch_size=64, learning_rate=0.3, lr_schedule="cosine"),
     )
-    run = simulate(
-        network(settings, seed), data, model_of(settings, data, settings.l2), config
+    graph = dfl.load_topology("random-regular", n=n, degree=4, seed=seed)
+    return dfl.simulate(graph, data, model, config)
+
+
+def for_descent(run: dfl.TrainedRun) -> dfl.TrainedRun:
+    """Return the same models, with the training that descent-to-delete requires."""
+    config = dfl.SimulationConfig.plain(
+        seed=run.config.seed,
+        privacy_budget=run.config.privacy_budget,
+        trainer=dfl.DSgd(form="cta"),
+        local=dfl.LocalSteps(batch_size=None, learning_rate=0.05),
     )
-    descent = SimulationConfig.plain(
-        seed=seed,
-        privacy_budget=spend,
-        trainer=DSgd(form="cta"),
-        local=LocalSteps(batch_size=None, learning_rate=settings.descent_rate),
-    )
-    return run, TrainedRun.from_states(
-        run.topology, data, run.model, run.state.params, descent
-    )
+    parts = run.topology, run.data, run.model
+    return dfl.TrainedRun.from_states(*parts, run.state.params, config)
 
 
-def network(settings: Settings, seed: int) -> Any:
-    """Return the random regular graph."""
-    return load_topology(
-        "random-regular", n=settings.peers, degree=settings.degree, seed=seed
-    )
-
-
-def protocols_of(
-    settings: Settings, starts: tuple[TrainedRun, TrainedRun], release: float
-) -> dict[str, tuple[TrainedRun, UnlearningProtocol]]:
-    """Return each certified protocol with the run that it starts from."""
-    plain, descending = starts
-    claim = {"epsilon": release, "delta": settings.delta}
-    newton = NewtonFisher(residual_cap=settings.cap, **claim)
-    return {
-        "newton-fisher": (plain, newton),
-        KEPT: (plain, replace(newton, state_policy="secret_state")),
-        "fine-tune": (
-            descending,
-            FineTune(
-                rounds=settings.descent_rounds, residual_cap=settings.cap, **claim
-            ),
-        ),
-    }
-
-
-def sequence(
-    settings: Settings,
-    run: TrainedRun,
-    protocol: UnlearningProtocol,
-    peer: int,
-    most: int,
-) -> Iterator[dict[str, Any]]:
-    """Yield a row initially and after each deletion, until one is rejected.
-
-    Args:
-        settings: Provides delta.
-        run: The trained run, whose ledger holds the budget.
-        protocol: Applied to each request, starting from the previous outcome.
-        peer: The requester, which deletes one sample at a time.
-        most: Maximum number of deletions.
-
-    Yields:
-        Number of deletions, largest epsilon spent by any sample, accuracies, cost of
-        this deletion and, in the last row, the reason for stopping.
-    """
-    row = {"deletions": 0, "epsilon": 0.0, **accuracies(run), "stopped": ""}
-    for deletions in range(1, most + 1):
-        share = 1 / int(run.data.sizes[peer])
-        request = ForgetRequest.samples(peer=peer, fraction=share, seed=deletions)
-        try:
-            outcome = unlearn(run, request, protocol)
-        except PrivacyBudgetExceededError:
-            yield {**row, "stopped": "budget"}
-            return
-        except MissingRecordError:
-            yield {**row, "stopped": "record of training left behind"}
-            return
-        except RefusedError as error:
-            yield {**row, "stopped": type(error).__name__}
-            return
-        yield row
-        run = outcome.as_run()
-        spent = run.ledger.epsilon(f"peer:{peer}", "public", settings.delta)
-        row = {
-            "deletions": deletions,
-            "epsilon": spent,
-            **accuracies(run),
-            "gradients": outcome.cost.gradient_evaluations,
-            "seconds": outcome.cost.wall_seconds,
-            "stopped": "",
+def of_seed(settings: Settings, seed: int) -> Iterator[pd.DataFrame]:
+    """Yield the steps of each protocol, release and budget."""
+    for budget, release in product(settings.budgets, settings.releases):
+        run = trained(settings, seed, budget)
+        peer = int(run.data.sizes.argmax())
+        stream = [dfl.ForgetRequest.samples(peer, [k]) for k in range(settings.most)]
+        short = stream[: settings.most_free]
+        claim = {
+            "epsilon": release,
+            "delta": settings.delta,
+            "residual_cap": settings.cap,
         }
-    yield {**row, "stopped": f"stopped after {most}"}
-
-
-def private(
-    settings: Settings,
-    data: PeerData,
-    seed: int,
-    release: float,
-    budget: float,
-    peer: int,
-) -> Iterator[dict[str, Any]]:
-    """Yield a row per group size that private training protects within ``budget``.
-
-    ``release`` is the epsilon of the entire training run for one sample. The group is
-    deleted at once from ``peer``. Rows are as in ``sequence``.
-    """
-    noise = noise_multiplier_for(
-        release, settings.delta, settings.dp_share, settings.dp_rounds
-    )
-    config = SimulationConfig.plain(
-        rounds=settings.dp_rounds,
-        seed=seed,
-        evaluate_every=0,
-        trainer=DpGossip(
-            clip_norm=settings.dp_clip,
-            noise_multiplier=noise,
-            rate=settings.dp_share,
-        ),
-        local=LocalSteps(learning_rate=settings.dp_rate, lr_schedule="cosine"),
-    )
-    model = model_of(settings, data, settings.l2)
-    run = simulate(network(settings, seed), data, model, config)
-    row = {"deletions": 0, "epsilon": 0.0, **accuracies(run), "stopped": ""}
-    for size in range(1, settings.most + 1):
-        request = ForgetRequest.samples(peer=peer, indices=range(size))
-        try:
-            outcome = unlearn(run, request, DP)
-        except GroupPrivacyError:
-            yield {**row, "stopped": "no bound for the group"}
-            return
-        assert outcome.certificate is not None
-        if outcome.certificate.epsilon > budget:
-            yield {**row, "stopped": "budget"}
-            return
-        yield row
-        row = {
-            **row,
-            "deletions": size,
-            "epsilon": outcome.certificate.epsilon,
-            "gradients": outcome.cost.gradient_evaluations,
-            "seconds": outcome.cost.wall_seconds,
+        newton = dfl.NewtonFisher(**claim)
+        descent = dfl.FineTune(rounds=settings.descent_rounds, **claim)
+        cases = {
+            "newton-fisher": (run, short, newton),
+            KEPT: (run, stream, replace(newton, state_policy="secret_state")),
+            "fine-tune": (for_descent(run), short, descent),
         }
-    yield {**row, "stopped": f"stopped after {settings.most}"}
+        for name, (start, requests, protocol) in cases.items():
+            result = dfl.compare(start, requests, {name: protocol}, reference=False)
+            errors = [type(refusal.error).__name__ for refusal in result.refusals]
+            yield result.to_frame(steps=True).assign(
+                release=release, budget=budget, seed=seed, refusal="".join(errors)
+            )
 
 
-def retrained(run: TrainedRun, peer: int, deletions: int) -> dict[str, Any]:
-    """Return the row of one retraining without ``deletions`` samples."""
-    request = ForgetRequest.samples(peer=peer, indices=range(deletions))
-    outcome = unlearn(run, request, "retrain")
-    return {
-        "deletions": deletions,
-        "epsilon": 0.0,
-        **accuracies(outcome.as_run()),
-        "gradients": outcome.cost.gradient_evaluations,
-        "seconds": outcome.cost.wall_seconds,
-        "stopped": "needs no budget",
-    }
+def predicted(release: float, budget: float, delta: float) -> int:
+    """Return how many releases at epsilon ``release`` fit into ``budget``."""
+    one, all_of_them = (gaussian_noise_std(e, delta, 1.0) for e in (release, budget))
+    return math.floor((one / all_of_them) ** 2 * (1 + 1e-9))
 
 
-def accuracies(run: TrainedRun) -> dict[str, float]:
-    """Return the mean and the worst peer's test accuracy."""
-    scores = peer_scores(run.model, run.state.params, run.data)
-    return {"mean": float(scores.mean()), "worst": float(scores.min())}
+def one_step_capacity(settings: Settings) -> float:
+    """Return ``deletion_capacity`` for the largest peer, at the smallest epsilon."""
+    run = trained(replace(settings, rounds=1), settings.seeds[0], 1.0)
+    found = run.model.constants(run.data.input_radius(bias=True)[0])
+    return deletion_capacity(
+        peers=settings.peers,
+        samples=int(run.data.sizes.max()),
+        gradient_bound=float(found["gradient_bound"].value),
+        strong_convexity=settings.l2,
+        hessian_lipschitz=float(found["hessian_lipschitz"].value),
+        parameters=run.model.size,
+        tolerance=settings.tolerance,
+        epsilon=min(settings.releases),
+        delta=settings.delta,
+    )
+
+
+def summary(steps: pd.DataFrame, delta: float) -> pd.DataFrame:
+    """Return the last step of each protocol, release and budget, over all seeds."""
+    keys = ["protocol", "release", "budget"]
+    last = steps.groupby([*keys, "seed"], sort=False).tail(1)
+    last = last.assign(each=last["cost-gradient-evaluations"] / last["step"])
+    table = last.groupby(keys, sort=False, as_index=False).agg(
+        least=("step", "min"),
+        most=("step", "max"),
+        epsilon=("epsilon-spent", "max"),
+        accuracy=("test-accuracy", "mean"),
+        gradients_each=("each", "mean"),
+        refusal=("refusal", lambda names: "; ".join(sorted(set(names) - {""}))),
+    )
+    limits = [
+        predicted(row.release, row.budget, delta) if row.protocol == KEPT else math.nan
+        for row in table.itertuples()
+    ]
+    table.insert(len(keys), "predicted", limits)
+    return table
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the script."""
+    settings = choose(QUICK, FULL, __doc__, arguments)
+    folder = folder_of(__file__)
+    parts = [part for seed in settings.seeds for part in of_seed(settings, seed)]
+    steps = pd.concat(parts, ignore_index=True)
+    table = summary(steps, settings.delta)
+    for name, frame in (("steps", steps), ("table", table)):
+        path = folder / f"{name}.csv"
+        frame.to_csv(path, index=False, float_format="%.6g", lineterminator="\n")
+    print(table.to_string(index=False, float_format=lambda x: f"{x:.4g}"))
+    print(f"one Newton step with worst-case noise: {one_step_capacity(settings):.3g}")
+    print(f"tables: {folder}")
+
+
+if __name__ == "__main__":
+    main()

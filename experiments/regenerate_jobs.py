@@ -140,7 +140,15 @@ JOBS = (
         calls=((*MNIST, f"methods={json.dumps(DUAL_PAIRS)}", "extra_metrics=false"),),
         whole=COMPARED,
     ),
-    job("deletion_capacity", "table.csv", "deletion_capacity.png", small=TWO_SEEDS),
+    job(
+        "deletion_capacity",
+        "table.csv",
+        "steps=steps.csv",
+        "deletion_capacity.png",
+        small=TWO_SEEDS,
+        whole=("epsilons",),
+    ),
+    job("deletion_sequences", "table.csv"),
     job("dilution", "table.csv", "dilution.png"),
     job("epidemic_learning", "table.csv", "accuracy.png"),
     job(

@@ -36,7 +36,7 @@ SAYS = {
     "own_metric": r"confidence +.*\d",
     "resume_a_run": r"round 70.*bitwise identical: True.*300 rounds",
     "cluster": r"bitwise identical: True",
-    "ten_requests": r"retrain Traffic.*newton-fisher Traffic.*fine-tune Traffic",
+    "ten_requests": r"capacity.*newton-fisher +at least 10.*fine-tune",
 }
 
 

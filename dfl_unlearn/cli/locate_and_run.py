@@ -1,5 +1,6 @@
 """Helpers shared by commands: locating a run and running an experiment."""
 
+import json
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -90,6 +91,9 @@ def run_and_print(
         experiment, tell=tell, refusals=refusals, max_graph_mb=max_graph_mb
     )
     assert trained.folder is not None
+    if experiment.stream is not None:
+        _print_stream(trained.folder, trained.digest)
+        return
     if common.as_json:
         print_json(
             {
@@ -123,6 +127,21 @@ def run_and_print(
         print_info(f"\nNext: {_unlearn_command(trained)[0]}")
     print_results_path(trained.folder, page=experiment.report.html)
     exit_if_rejected(refusals)
+
+
+def _print_stream(folder: Path, digest: str) -> None:
+    """Print the table of a stream, in which a refusal is a result like any other."""
+    from dfl_unlearn.experiment.stream_comparison import StreamComparison
+
+    result = StreamComparison.of(folder)
+    if common.as_json:
+        steps = json.loads(result.to_frame(steps=True).to_json(orient="records"))
+        table = json.loads(result.to_frame().to_json(orient="records"))
+        found = {"folder": str(folder), "digest": digest}
+        print_json(found | {"protocols": table, "steps": steps})
+        return
+    print_even_if_quiet(result.to_text())
+    print_results_path(folder, page=False)
 
 
 def _print_results(

@@ -12,6 +12,7 @@ from dfl_unlearn.experiment.schema import (
     Event,
     ModelSection,
     ReportSection,
+    StreamSection,
     TopologySection,
 )
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
@@ -31,11 +32,14 @@ class Experiment:
         model: The model.
         training: The training configuration.
         execution: Settings that affect only speed and display.
-        forget: The forget requests, each applied to the trained run independently.
+        forget: The forget requests, each applied to the trained run independently,
+            unless they are a ``stream``.
         unlearning: The protocols and baselines, each tried on every request.
         evaluation: The metrics to compute.
         report: The figures and reports to write.
         events: Steps that follow training in order, before ``forget``.
+        stream: If given, each protocol serves the requests in order, from its own last
+            outcome; ``StreamComparison.of(run.folder)`` reads the results.
     """
 
     name: str = "run"
@@ -52,6 +56,7 @@ class Experiment:
     evaluation: EvaluationSection = field(default_factory=EvaluationSection)
     report: ReportSection = field(default_factory=ReportSection)
     events: tuple[Event, ...] = ()
+    stream: StreamSection | None = None
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -66,6 +71,11 @@ class Experiment:
             raise ConfigError(
                 f"{missing}: must not be empty, since forget and unlearning require "
                 "each other; add an entry, or leave out both to train only"
+            )
+        if self.stream is not None and not self.forget:
+            raise ConfigError(
+                "forget: must not be empty in a stream; add its requests as "
+                "[[forget]], or leave out [stream]"
             )
 
 

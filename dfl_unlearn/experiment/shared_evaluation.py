@@ -18,6 +18,7 @@ from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.simulation.training_cache.retrained_references import training_key_of
 from dfl_unlearn.simulation.training_cache.shared_results import SharedResults, Solution
@@ -136,11 +137,30 @@ def _evaluation_key(
         return None
     facts = [
         [training_key_of(reference), reference.digest, outcome.run.digest],
-        {k: v for k, v in to_config(experiment).items() if k not in _MAY_DIFFER},
         request_to_dict(outcome.request),
-        _attack_library() if ADDED_NAMES.isdisjoint(metrics.names()) else occasion,
+        *_settings_and_metrics(experiment, occasion),
     ]
     return _digest(facts)
+
+
+def shared_stream_reference(
+    experiment: Experiment, run: TrainedRun, folder: RunFolder, index: TrainingIndex
+) -> tuple[SharedResults, str]:
+    """Return where, and under which key, the cases share a stream's reference."""
+    parts = run.topology, run.data, run.model, run.config
+    training = training_key(*parts, occasion=index.occasion)
+    facts = [
+        [training or index.occasion, run.digest],
+        *_settings_and_metrics(experiment, index.occasion),
+    ]
+    return SharedResults(folder, DIRECTORY, index), _digest(facts)
+
+
+def _settings_and_metrics(experiment: Experiment, occasion: str) -> list[object]:
+    return [
+        {k: v for k, v in to_config(experiment).items() if k not in _MAY_DIFFER},
+        _attack_library() if ADDED_NAMES.isdisjoint(metrics.names()) else occasion,
+    ]
 
 
 def _digest(facts: Sequence[object]) -> str:

@@ -116,7 +116,4 @@ def test_a_run_that_was_saved_without_costs_says_so(tmp_path):
             figure.legends[0].texts[0].get_text() == "old (cost of 2 requests unknown)"
         )
     frame = figure.frame()
-    assert (
-        frame["cost-payload-bytes"].isna().tolist()
-        == (frame["request"] != "").cummax().tolist()
-    )
+    assert frame[frame["metric"] == "cost-payload-bytes"]["mean"].isna().all()

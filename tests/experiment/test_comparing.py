@@ -236,7 +236,7 @@ def test_a_refusal_is_told_and_the_others_go_on():
         ({"protocols": ["retrain", "retrain"]}, "retrain 2 times"),
         ({"protocols": ["retrain", "newton"]}, "newton-fisher"),
         ({"metrics": ["test-acuracy"]}, "test-accuracy"),
-        ({"request": [PEER, PEER]}, "request: must be one, got 2"),
+        ({"request": [PEER, PEER]}, "request 2 of the stream: "),
         ({"request": 1}, r"whole_peer\(1\)"),
     ],
 )

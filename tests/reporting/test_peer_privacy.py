@@ -135,14 +135,9 @@ def private_runs():
 def test_the_curve_of_epsilon_agrees_with_opacus():
     for run, steps in private_runs():
         expected = [opacus_epsilon(run.config.private, n) for n in steps.values()]
-        for name in ("epsilon", "requests")[: 1 + len(run.carried_out)]:
-            frame = dfl.plot(run, name).frame()
-            by_round = frame.groupby("round")["sample-epsilon"].last()
-            shown = [t for t in steps if name == "epsilon" or t in by_round]
-            found = by_round[shown].to_numpy()
-            wanted = [x for t, x in zip(steps, expected, strict=True) if t in shown]
-            np.testing.assert_allclose(found, wanted, rtol=0.02)
-            assert by_round.iloc[-1] == run.privacy.epsilon
+        by_round = dfl.plot(run, "epsilon").frame().groupby("round")["sample-epsilon"]
+        np.testing.assert_allclose(by_round.last()[list(steps)], expected, rtol=0.02)
+        assert by_round.last().iloc[-1] == run.privacy.epsilon
 
 
 def test_a_thinned_curve_is_never_drawn_below_the_accountant(monkeypatch):

@@ -122,15 +122,10 @@ def epsilon(figure, frame, result):
 
 
 def requests(figure, frame, result):
-    epsilon(figure, frame, result)
-    served = frame[frame["request"] != ""]
-    training = result.run.traffic().bytes[-1]
-    close(served["mean"], by_name(result, "test-accuracy", served["series"]))
-    close(
-        served["cost-payload-bytes"],
-        training + by_name(result, "cost-payload-bytes", served["series"]),
-    )
-    assert_drawn(figure, [*frame["mean"], *frame["cost-payload-bytes"]])
+    for metric in ("test-accuracy", "cost-payload-bytes"):
+        own = frame[frame["metric"] == metric]
+        close(own["mean"], by_name(result, metric, own["series"]))
+        assert_drawn(figure, own["mean"])
 
 
 def influence_course(figure, frame, result):

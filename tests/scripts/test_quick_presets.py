@@ -24,6 +24,7 @@ SLOW = {
     "certified_rewind",
     "churn",
     "deletion_capacity",
+    "deletion_sequences",
     "image_generation",
     "influence_spread",
     "gossip_algorithms",

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from operator import index
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,10 @@ from matplotlib.figure import Figure
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.stream_results import STREAMS, StreamResults
 from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.requests import draw_requests
+from dfl_unlearn.reporting.plots.requests import draw_requests, draw_steps
 from dfl_unlearn.reporting.plots.spent_epsilon import draw_epsilon
 from dfl_unlearn.reporting.plots.topology import draw_topologies
 from dfl_unlearn.reporting.plots.training import (
@@ -25,6 +27,8 @@ from dfl_unlearn.reporting.plots.training import (
     draw_accuracy_vs_bytes,
 )
 from dfl_unlearn.reporting.results.figure_data.influence import InfluenceView
+from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
+from dfl_unlearn.reporting.results.figure_data.requests import stream_curves
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.figure_data.user_selection import (
@@ -35,8 +39,11 @@ from dfl_unlearn.reporting.results.figure_data.user_selection import (
 )
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.stream_trials import stream_trials
 from dfl_unlearn.reporting.results.sweep_cases import PLAN
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.positions import Positions
@@ -190,6 +197,14 @@ def resolve_drawing_function(
         entry_of_ranking = partial(draw_ranking, topology)
         _check_options(entry_of_ranking, "ranking", options)
         return partial(entry_of_ranking, source)
+    if (trials := _stream_trials(source, name)) is not None:
+        validate.one_of(("requests",), name=name or "requests")
+        _warn_if_unused("requests", peer=peer, positions=positions, mode=mode)
+        _check_options(draw_steps, "requests", options)
+        if protocols is not None:
+            chosen = is_selected([trial.method for trial in trials], protocols)
+            trials = list(compress(trials, chosen))
+        return partial(draw_steps, {"": stream_curves(trials)}, **options)
     draw = _OF_SEVERAL_RUNS.get(name or "accuracy-bytes")
     if draw is not None and (runs := _as_labelled_runs(source)) is not None:
         refuse("for several runs", "give fewer runs", protocols=protocols, mode=mode)
@@ -245,6 +260,15 @@ def resolve_drawing_function(
         )
     _check_options(entry, name, options)
     return lambda figure: entry(view, figure, **options)
+
+
+def _stream_trials(source: Any, name: str | None) -> Sequence[Trial] | None:
+    """Return the trials of a comparison of streams, or of a run folder with one."""
+    is_folder = isinstance(source, str | Path) and (Path(source) / STREAMS).is_file()
+    if is_folder and name in (None, "requests"):
+        results = StreamResults.read(RunFolder(source))
+        return list(stream_trials(results, Trial(method="", seed=0)))
+    return getattr(source, "stream_trials", None)
 
 
 def _lists_networks(source: Any) -> bool:

@@ -1,4 +1,4 @@
-"""The figure of the epsilon spent by round, whose panels ``requests`` shows too."""
+"""The figure of the epsilon spent by round."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -199,7 +199,7 @@ class EpsilonPainter:
 
     def _draw_forget_sets(self, axes: Axes) -> None:
         values = [request.epsilon for request in self._served]
-        height_of = _epsilon_axis(axes, values, has_exact=True)
+        height_of = epsilon_axis(axes, values, has_exact=True)
         for number, one in enumerate(self.runs):
             if not one.requests:
                 continue
@@ -216,7 +216,7 @@ class EpsilonPainter:
     def _draw_samples(self, axes: Axes) -> None:
         curves = [one.per_sample for one in self.runs]
         values = np.concatenate([[*self._limits()], *(curve.y for curve in curves)])
-        height_of = _epsilon_axis(axes, values, has_exact=False)
+        height_of = epsilon_axis(axes, values, has_exact=False)
         for limit in self._limits():
             axes.axhline(limit, **_BUDGET)
         for number, curve in enumerate(curves):
@@ -237,7 +237,7 @@ def _key_marker(style: MethodStyle, served: Sequence[ServedRequest]) -> dict[str
     return method_marker(style, weakest, _MARKER_SIZE)
 
 
-def _epsilon_axis(
+def epsilon_axis(
     axes: Axes, values: ArrayLike, *, has_exact: bool
 ) -> Callable[[ArrayLike], Floats]:
     """Give exact results a row below the numbers, and those without a bound one above.

@@ -9,6 +9,8 @@ NOT_APPLICABLE, FAILED = "not applicable", "failed"
 """The kinds and short forms of a reason."""
 MISSING = "missing"
 """The kind of the note on missing results."""
+ENDED = "stream-ended"
+"""The kind of the reason why a protocol did not serve a whole stream."""
 NOT_RUN = Note("not run yet", "not-run")
 _REFUSALS = (
     errors.MissingNeedError,
@@ -67,7 +69,7 @@ def _is_named_subclass(name: str, classes: tuple[type, ...]) -> bool:
 def missing_note(method: str, reason: str, runs: int = 0) -> Note:
     """Return the note on a protocol that lacks results, but has ``runs`` others."""
     reason = Note.of(reason)
-    if runs:
+    if runs and reason.kind != ENDED:
         verb = "" if reason.kind == FAILED else "is "
         text = f"{method} has only {runs} of its runs; another {verb}{reason}"
     elif reason.kind == NOT_APPLICABLE:

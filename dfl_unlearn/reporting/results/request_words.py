@@ -1,6 +1,6 @@
 """The words for a request as an experiment states it, in tables and figures."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from dfl_unlearn._core.wording import counted
@@ -11,6 +11,14 @@ from dfl_unlearn.reporting.results.sweep_cases import shown
 def describe_stated_request(form: Mapping[str, Any]) -> str:
     """Return words such as ``2 samples of peer 1``."""
     return _describe_forget_set(form) + describe_arrival(form.get("round"))
+
+
+def describe_stream(forms: Sequence[Mapping[str, Any]]) -> str:
+    """Return words such as ``4 requests in turn, from peer 1 to peer 9``."""
+    first, last = map(_describe_forget_set, (forms[0], forms[-1]))
+    if len(forms) == 1:
+        return first
+    return f"{len(forms)} requests in turn, from {first} to {last}"
 
 
 def _describe_forget_set(form: Mapping[str, Any]) -> str:

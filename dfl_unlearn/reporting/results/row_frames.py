@@ -4,9 +4,10 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dfl_unlearn.evaluation.stream_results import CAPACITY
 from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.combined_guarantee import largest
-from dfl_unlearn.reporting.results.comparison_rows import Row, details_of
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row, details_of
 from dfl_unlearn.reporting.results.merged_trials import cells_by_peer
 from dfl_unlearn.unlearning.cost import COST_COLUMNS, LOWER_BOUND
 
@@ -52,6 +53,9 @@ def rows_to_frame(
         ]
     if any(row.time_is_lower_bound for row in rows):
         frame[LOWER_BOUND] = [row.time_is_lower_bound for row in rows]
+    if CAPACITY in names:
+        bounds = [row.is_lower_bound(COLUMNS[CAPACITY]) for row in rows]
+        frame[f"{CAPACITY}-is-lower-bound"] = bounds
     frame["guarantee"] = [row.words for row in rows]
     if any(row.attempts for row in rows):
         frame = frame.join(pd.DataFrame(map(_of_the_request, rows)))

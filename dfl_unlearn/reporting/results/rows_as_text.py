@@ -43,6 +43,7 @@ from dfl_unlearn.reporting.results.matching_retraining import (
     MATCH_CAPTION,
     MATCH_TITLES,
 )
+from dfl_unlearn.unlearning.cost import TIME
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
@@ -158,7 +159,7 @@ def text_table(
         legend["guarantee"] = "the weakest certificate and the largest ε of all runs"
     if any("/" in row.text(column) for row in rows for column in columns):
         caption += " (k/n): only k of n runs have a value."
-    if any(row.is_lower_bound(column) for row in rows for column in columns):
+    if TIME in chosen and any(row.time_is_lower_bound for row in rows):
         caption += f" {LOWER_BOUND_CAPTION}"
     ranges = [_chance(section, chosen, reference) for _, section in sections]
     if chance := describe_chance(ranges):

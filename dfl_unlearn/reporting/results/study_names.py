@@ -105,6 +105,8 @@ class StudyNames:
         name = ", ".join(filter(None, names))
         if not (words and name):
             return words
+        if case.is_stream:  # its own words are long, and say little
+            return name
         return ValueName.of(f"{words} ({name})", words, name)
 
     def title(self, case: Case, request: str) -> str:

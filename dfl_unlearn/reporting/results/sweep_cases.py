@@ -78,6 +78,7 @@ class Case:
         requests: The ``facts`` of its trials by the request's id, if it stores them.
         notes_by_label: Whether its notes name a protocol's label, not its attempt.
         algorithms: The release whose algorithms its sweep uses.
+        is_stream: Whether its requests are a stream.
         options: By axis, the options in which its graph or data differ from others of
             the sweep, if they were passed as objects.
     """
@@ -99,6 +100,7 @@ class Case:
     requests: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     notes_by_label: bool = False
     algorithms: int = RELEASE
+    is_stream: bool = False
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, repr=False)
 
     @property
@@ -284,6 +286,8 @@ def _load_case(
         seed=entry["seed"],
         folder=folder,
         algorithms=plan["algorithms"],
+        is_stream="stream" in plan.get("base", {})
+        or any(axis.startswith("stream") for axis in plan["axes"]),
         options=_object_options(plan, entry["point"]),
         **known,
     )

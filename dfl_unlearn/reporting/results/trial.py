@@ -49,6 +49,14 @@ class Measurement(NamedTuple):
         return as_key(self.names[place] or str(self.positions[place]))
 
 
+class StreamSteps(NamedTuple):
+    """The steps of a stream and of its reference, and whether its capacity is open."""
+
+    steps: Sequence["Trial"]
+    reference: Sequence["Trial"]
+    is_lower_bound: bool
+
+
 @dataclass(frozen=True, kw_only=True)
 class Trial:
     """One request to one protocol, with one seed.
@@ -71,6 +79,7 @@ class Trial:
         training_delta: The δ of a private training without a request, if known.
         outcome: The outcome, if it is in memory.
         verdict: The graph verifier's label for that outcome, or "".
+        stream: The steps, if the request is a whole stream of them.
     """
 
     method: str
@@ -91,6 +100,7 @@ class Trial:
     training_delta: float | None = None
     outcome: Outcome | None = None
     verdict: str = ""
+    stream: StreamSteps | None = None
 
     @property
     def run(self) -> tuple[int, str]:

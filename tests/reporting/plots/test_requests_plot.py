@@ -1,6 +1,7 @@
 """The plot of a sequence of requests shows what was spent, and what has no bound."""
 
 import math
+from itertools import accumulate
 
 import pytest
 from networks import blobs
@@ -22,9 +23,11 @@ def served(protocols, **settings):
     return run, outcomes
 
 
-def requests_in(figure):
+def steps_in(figure):
+    """Return a row per request, with a column per metric."""
     frame = figure.frame()
-    return frame[frame["request"] != ""]
+    wide = frame.pivot(index="step", columns="metric", values="mean")
+    return wide.join(frame.groupby("step")["claim"].first())
 
 
 @pytest.fixture(scope="module")
@@ -33,31 +36,27 @@ def mixed():
     return served(["retrain", *newton, dfl.FineTune(rounds=3)])
 
 
-def test_each_request_has_its_round_score_cost_and_epsilon(mixed):
+def test_each_request_has_its_score_cost_and_weakest_guarantee(mixed):
     run, outcomes = mixed
-    rows = requests_in(dfl.plot(run, "requests"))
-    assert rows["round"].tolist() == [outcome.state.round for outcome in outcomes]
+    rows = steps_in(dfl.plot(run, "requests"))
+    assert rows.index.tolist() == [1, 2, 3, 4]
     assert rows["claim"].tolist() == ["exact", "certified", "certified", "none"]
-    own, largest = [0, 2, 0.5, math.inf], [0, 2, 2, math.inf]
-    assert rows["request-epsilon"].tolist() == pytest.approx(own, rel=1e-3)
-    assert rows["epsilon"].tolist() == pytest.approx(largest, rel=1e-3)
-    one_round, sent = run.traffic().bytes[0], 0
-    for k, (outcome, row) in enumerate(zip(outcomes, rows.itertuples(), strict=True)):
-        sent += outcome.cost.payload_bytes
-        assert rows["cost-payload-bytes"].iloc[k] == sent + (6 + 2 * k) * one_round
-        score = dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
-        assert row.mean == pytest.approx(score)
+    largest = [0, 2, 2, math.inf]
+    assert rows["epsilon-spent"].tolist() == pytest.approx(largest, rel=1e-3)
+    sent = accumulate(outcome.cost.payload_bytes for outcome in outcomes)
+    assert rows["cost-payload-bytes"].tolist() == list(sent)
+    scores = [outcome.to_frame()["test-accuracy"].item() for outcome in outcomes]
+    assert rows["test-accuracy"].tolist() == pytest.approx(scores)
 
 
 def test_exact_certified_and_unbounded_requests_are_at_different_heights(mixed):
     axes = dfl.plot(mixed[0], "requests", size="column").axes[2]
     ticks = {x.get_text(): x.get_position()[1] for x in axes.get_yticklabels()}
-    heights = [float(line.get_ydata()[0]) for line in axes.lines[1:]]
-    assert heights == pytest.approx(
-        [ticks["exact"], 2, 0.5, ticks["no bound"]], rel=1e-3
+    assert axes.lines[0].get_ydata().tolist() == pytest.approx(
+        [ticks["exact"], 2, 2, ticks["no bound"]], rel=1e-3
     )
     assert ticks["exact"] < ticks["0"] < ticks["2"] < ticks["no bound"]
-    assert axes.lines[-1].get_markerfacecolor() == "#ffffff"
+    assert axes.lines[0].get_markerfacecolor() == "#ffffff"
 
 
 def test_a_request_from_unreleased_state_charges_the_earlier_account():
@@ -66,25 +65,21 @@ def test_a_request_from_unreleased_state_charges_the_earlier_account():
     run = dfl.unlearn(served([])[0], requests, secret).as_run()
     spent = max(row.epsilon for row in run.ledger.table())
     assert spent > 1.2
-    rows = requests_in(dfl.plot(run, "requests"))
-    assert rows["epsilon"].tolist() == pytest.approx([1, spent], rel=1e-3)
+    rows = steps_in(dfl.plot(run, "requests"))
+    assert rows["epsilon-spent"].tolist() == pytest.approx([1, spent], rel=1e-3)
 
 
 def test_a_guarantee_that_has_ended_has_no_bound():
     run, _ = served(["newton-fisher"])
     run = run.replaced(state=run.state, history=run.history)
-    (row,) = requests_in(dfl.plot(run, "requests")).itertuples()
-    assert (row.claim, row.epsilon) == ("heuristic", math.inf)
+    row = steps_in(dfl.plot(run, "requests")).loc[1]
+    assert (row["claim"], row["epsilon-spent"]) == ("heuristic", math.inf)
 
 
 def test_private_training_adds_the_epsilon_of_each_sample():
     run, (outcome,) = served(["retrain"], trainer=dfl.DpGossip(noise_multiplier=2.0))
-    figure = dfl.plot(run, "requests")
-    rounds, spent = figure.axes[3].lines[0].get_data()
-    before, after = spent[rounds == outcome.state.round]
-    known = [each.privacy.epsilon for each in (outcome.run, outcome, run)]
-    assert [before, after, spent[-1]] == pytest.approx(known)
-    assert spent[0] == 0
+    (spent,) = dfl.plot(run, "requests").axes[3].lines[0].get_ydata()
+    assert spent == pytest.approx(outcome.privacy.epsilon)
 
 
 def test_several_runs_have_the_colours_of_their_protocols():
@@ -93,9 +88,7 @@ def test_several_runs_have_the_colours_of_their_protocols():
     styles = method_styles(["retrain", "fine-tune"])
     colours = [key.get_color() for key in figure.legends[0].legend_handles]
     assert colours[:2] == [styles["retrain"].colour, styles["fine-tune"].colour]
-    frame = figure.frame()
-    assert frame["series"].unique().tolist() == ["$a$", "b", "none"]
-    assert frame[frame["series"] == "none"]["epsilon"].isna().all()
+    assert figure.frame()["series"].unique().tolist() == ["$a$", "b"]
 
 
 def test_a_run_without_a_request_is_refused():
@@ -128,4 +121,6 @@ def test_the_refusal_after_erasure_names_it(tmp_path):
     outcome = dfl.unlearn(run, request, "retrain", folder=tmp_path)
     dfl.commit_outcome(outcome).erase()
     with pytest.raises(MissingInputError, match=r"before erase\(\) deletes"):
-        dfl.plot(dfl.load_run(tmp_path, data=DATA), "requests")
+        dfl.plot(dfl.load_run(tmp_path, data=DATA), "accuracy-bytes")
+    row = steps_in(dfl.plot(dfl.load_run(tmp_path, data=DATA), "requests")).loc[1]
+    assert (row["claim"], math.isnan(row["cost-payload-bytes"])) == ("exact", True)

@@ -22,6 +22,7 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownN
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format
 from dfl_unlearn.reporting.plots.gap_against_cost import sweep_gap_against_cost
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.requests import sweep_requests
 from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
     front_against_gap,
 )
@@ -60,8 +61,8 @@ def save_sweep_figures(
     """Save every figure that the sweep's data support as ``<name>.<format>``.
 
     These are ``privacy-utility``, ``front-against-gap``, ``comparison``, ``recovery``,
-    and for test accuracy (or error) ``<metric>-by-<axis>`` for each axis and
-    ``<metric>-heat-<axis>-<axis>`` for each pair of axes with one value per cell.
+    ``requests``, and for test accuracy (or error) ``<metric>-by-<axis>`` for each axis
+    and ``<metric>-heat-<axis>-<axis>`` for each pair of axes with one value per cell.
     Formats are ``png`` (150 dpi), ``svg`` and ``pdf``. The folder is created if
     missing; no file is written if no case is complete.
     """
@@ -92,7 +93,9 @@ def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
 
 
 def default_sweep_plot(view: SweepView) -> str:
-    """Return ``comparison`` if the sweep varies the protocol or nothing."""
+    """Return the plot that suits a sweep's requests and axes."""
+    if any(case.is_stream for case in view.cases):
+        return "requests"
     varied = _varying_axes(view)
     return (
         "lines" if varied and not any(map(chooses_protocol, varied)) else "comparison"
@@ -185,6 +188,7 @@ def _candidate_plots(view: SweepView) -> Iterator[tuple[str, Callable[..., None]
     yield "front-against-gap", front_against_gap
     yield "comparison", sweep_comparison
     yield "recovery", sweep_recovery
+    yield "requests", sweep_requests
     varied = [axis for axis in _varying_axes(view) if not chooses_protocol(axis)]
     for metric in _utility_metrics(view):
         for axis in varied:

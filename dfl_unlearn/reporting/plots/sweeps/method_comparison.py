@@ -61,7 +61,7 @@ from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.cost import COST_COLUMNS, TIME
 
 # By how much each says about a method; a figure shows as many as fit.
-_USUAL = ("test-", "attack-success", "forget-", "cost-gradient", "mia-")
+_USUAL = ("capacity", "test-", "attack-success", "forget-", "cost-gradient", "mia-")
 _LEVELS: dict[str, dict[str, Any]] = {
     "before": {"color": GREY, "linestyle": (0, (1, 1.8)), "label": "before"},
     "reference": {"color": INK, "linestyle": (0, (4, 2)), "label": "retrained"},

@@ -1,48 +1,107 @@
-"""Figure data on a sequence of requests: test score, cumulative cost and epsilon."""
+"""Figure data on a sequence of requests: a curve per protocol, with a row per step."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.evaluation.stream_results import CAPACITY, SERVED
+from dfl_unlearn.evaluation.training_scores import EPSILON
+from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.figure_data.spent_epsilon import SpentEpsilon
 from dfl_unlearn.reporting.results.figure_data.training import (
-    Moment,
     check_same_score,
-    moments_of,
+    protocols_of,
+    scores_after_requests,
+    with_unknown_costs,
 )
+from dfl_unlearn.reporting.results.stream_trials import merged_steps
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
+from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True)
-class RequestCurves:
-    """One run of the plot ``requests``: its moments, and the epsilon it spent."""
+class RequestCurve:
+    """One protocol's steps.
 
-    moments: tuple[Moment, ...]
-    spent: SpentEpsilon
+    Attributes:
+        name: Its entry in the legend.
+        method: What chooses its style; "" for the reference.
+        rows: One per request, over the runs that served it.
+        refused: For each run that ended early, the number of the request it refused.
+        behind: Likewise, the request after which it first fell behind the reference.
+    """
 
-    def rows(self) -> Iterator[dict[str, object]]:
-        """Yield a row for each moment."""
-        spent = list(self.spent.rows())
-        place = 0
-        for moment in self.moments:
-            wanted = moment.round, moment.request
-            while (spent[place]["round"], spent[place]["request"]) != wanted:
-                place += 1
-            sent = moment.bytes if moment.is_complete else math.nan
-            front = {"series": self.spent.name, "round": moment.round}
-            yield (
-                front
-                | {"mean": moment.score, "cost-payload-bytes": sent}
-                | spent[place]
-            )
+    name: str
+    method: str
+    rows: Sequence[Row]
+    refused: Sequence[int] = ()
+    behind: Sequence[int] = ()
 
 
-def request_curves(runs: Mapping[str, TrainedRun]) -> tuple[RequestCurves, ...]:
-    """Return the curves of each run."""
+def stream_curves(trials: Sequence[Trial]) -> list[RequestCurve]:
+    """Return the curves of one setting's streams, and then that of the reference."""
+    curves = []
+    for name, own in grouped((t.method, t) for t in trials if t.stream).items():
+        ends = [(t, t.stream, t.scores["after"]) for t in own if t.stream]
+        curve = RequestCurve(
+            name=name,
+            method=name,
+            rows=merged_steps([stream.steps for _, stream, _ in ends]),
+            refused=[len(stream.steps) + 1 for t, stream, _ in ends if t.reason],
+            behind=[
+                int(after[CAPACITY]) + 1
+                for _, stream, after in ends
+                if not stream.is_lower_bound
+                and after.get(CAPACITY, math.inf) < after[SERVED]
+            ],
+        )
+        curves.append(curve)
+    runs = {trial.seed: trial.stream.reference for trial in trials if trial.stream}
+    if any(runs.values()) and all(curve.name != "retrain" for curve in curves):
+        rows = merged_steps(list(runs.values()))
+        curves.append(RequestCurve(name="retrained", method="", rows=rows))
+    return curves
+
+
+def run_curves(runs: Mapping[str, TrainedRun]) -> list[RequestCurve]:
+    """Return a curve for each run, over the requests that were applied to it."""
     check_same_score(runs)
     curves = []
-    for name, run in runs.items():
-        moments = moments_of(run, "requests")
-        spent = SpentEpsilon.of(name, run, (moment.round for moment in moments))
-        curves.append(RequestCurves(moments=moments, spent=spent))
-    return tuple(curves)
+    for number, (name, run) in enumerate(runs.items()):
+        protocols = set(protocols_of(run))
+        curve = RequestCurve(
+            name=with_unknown_costs(name, run),
+            # A run with one protocol counts as a variant of it, and so has its colour.
+            method=f"{protocols.pop() if len(protocols) == 1 else name} ({number})",
+            rows=merged_steps([list(_applied_requests(name, run))]),
+        )
+        curves.append(curve)
+    return curves
+
+
+def _applied_requests(name: str, run: TrainedRun) -> Iterator[Trial]:
+    """Yield the steps of a run, with the guarantees as they stand at its end."""
+    points = [point for point in SpentEpsilon.of(name, run).points if point.request]
+    sign = -1 if run.score in ("mse", "loss") else 1
+    sent, spent, claims = 0.0, 0.0, []
+    for past, point, score in zip(
+        run.carried_out, points, scores_after_requests(run), strict=True
+    ):
+        assert point.request is not None
+        sent += past.summary.bytes if past.summary else math.nan
+        spent = max(spent, point.request.epsilon)
+        claims.append(point.request.claim)
+        attempt = Attempt(
+            name=name,
+            label=point.request.protocol,
+            request=past.request_id,
+            certificate=None,
+            standing=GuaranteeStatement.weakest(claims),
+            retained_epsilon=point.epsilon if run.privacy else None,
+        )
+        scores = {f"test-{run.score}": sign * score, "cost-payload-bytes": sent}
+        after = scores | {EPSILON: spent}
+        yield Trial(method=name, seed=0, attempt=attempt, scores={"after": after})

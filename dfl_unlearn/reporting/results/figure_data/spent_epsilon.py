@@ -1,7 +1,7 @@
 """Figure data on the epsilon spent by round: of each sample, and of each forget set."""
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -83,15 +83,13 @@ class SpentEpsilon:
     caveat: str
 
     @classmethod
-    def of(
-        cls, name: str, run: TrainedRun, rounds: Iterable[int] = ()
-    ) -> "SpentEpsilon":
-        """Account a run's rounds, including those given if it has too many."""
+    def of(cls, name: str, run: TrainedRun) -> "SpentEpsilon":
+        """Account a run's rounds."""
         spaced = evenly_spaced_indices(run.state.round + 1, MOST_ROUNDS + 1)
         privacy = run.privacy
         return cls(
             name=name,
-            points=tuple(_points(run, sorted({*spaced.tolist(), *rounds}))),
+            points=tuple(_points(run, spaced.tolist())),
             delta=run.ledger.budget.delta_max,
             limit=run.ledger.budget.cap(EVERYONE, "public") if privacy else None,
             is_private=privacy is not None,
@@ -248,13 +246,13 @@ def _served_requests(run: TrainedRun, added: Sequence[range]) -> list[ServedRequ
             round=span.stop,
             protocol=protocol,
             claim=statement_of(claim),
-            epsilon=_request_epsilon(run, number, claim),
+            epsilon=request_epsilon(run, number, claim),
         )
         for number, (past, span, protocol, claim) in enumerate(parts)
     ]
 
 
-def _request_epsilon(run: TrainedRun, number: int, claim: Certificate | None) -> float:
+def request_epsilon(run: TrainedRun, number: int, claim: Certificate | None) -> float:
     """Return the largest account that a request charged, as it stood afterwards."""
     if claim is None or claim.epsilon is None:
         return math.inf

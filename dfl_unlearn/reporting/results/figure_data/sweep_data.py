@@ -26,6 +26,7 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
@@ -51,7 +52,6 @@ from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
-from dfl_unlearn.unlearning.cost import TIME
 
 UTILITY = ("test-accuracy", "test-mse", "test-metric", "test-loss")
 """The test scores, one for each value of ``TrainedRun.score``."""
@@ -329,8 +329,8 @@ class SweepLines:
 
     def bound_remark(self, metric: str, groups: Iterable[Group]) -> str:
         """Return a suffix for a label if any of these values is only a lower bound."""
-        attempts = (a for group in groups for a in self.attempts.get(group, ()))
-        is_bound = metric == TIME and any(a.time_is_lower_bound for a in attempts)
+        rows = (self.results[group].rows["after"] for group in groups)
+        is_bound = any(row.is_lower_bound(Column.of(metric, "")) for row in rows)
         return ", lower bound" * is_bound
 
     def influence_notes(self, lines: Sequence[SummaryLine]) -> list[str]:

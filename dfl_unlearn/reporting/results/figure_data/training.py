@@ -1,9 +1,8 @@
 """Figure data on test metric and consensus, during training and after unlearning."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
-from typing import NamedTuple
 
 import numpy as np
 
@@ -57,24 +56,6 @@ class ConsensusCurve:
     after: tuple[tuple[GuaranteeStatement, Series], ...]
     distances: tuple[float, ...]
     log_range: tuple[float, float] | None
-
-
-class Moment(NamedTuple):
-    """A point in the life of a run.
-
-    Attributes:
-        round: The state's round.
-        score: The mean test score over the peers; NaN if it was not measured.
-        bytes: What all peers have sent so far, in training and for requests.
-        is_complete: Whether the cost of all these requests is known.
-        request: The id of the request that has just ended, or "".
-    """
-
-    round: int
-    score: float
-    bytes: int
-    is_complete: bool
-    request: str
 
 
 def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
@@ -142,9 +123,9 @@ def score_vs_bytes_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
     check_same_score(runs)
     curves = []
     for name, run in runs.items():
-        scored = [x for x in moments_of(run, "accuracy-bytes") if not np.isnan(x.score)]
-        sent = np.array([moment.bytes for moment in scored], dtype=np.int64)
-        mean = np.array([moment.score for moment in scored])
+        points = [x for x in _bytes_and_scores(run) if not np.isnan(x[1])]
+        sent = np.array([nbytes for nbytes, _ in points], dtype=np.int64)
+        mean = np.array([score for _, score in points])
         curves.append(Series(with_unknown_costs(name, run), sent, mean))
     return tuple(curves)
 
@@ -157,40 +138,33 @@ def with_unknown_costs(name: str, run: TrainedRun) -> str:
     )
 
 
-def moments_of(run: TrainedRun, figure: str) -> tuple[Moment, ...]:
-    """Return a run's evaluations, and the start and the end of each request."""
-    history = _require_history(run, figure)
+def _bytes_and_scores(run: TrainedRun) -> Iterator[tuple[int, float]]:
+    """Yield the bytes sent and the test score, in training and after requests."""
+    history = _require_history(run, "accuracy-bytes")
     means = history.accuracy.mean(axis=1).tolist()
     scores = dict(zip(history.rounds.tolist(), means, strict=True))
     traffic = training_traffic(run)
     trained = dict(zip(traffic.rounds.tolist(), traffic.bytes.tolist(), strict=True))
-    moments, requested, is_complete = list[Moment](), 0, True
+    requested, reached = 0, 0
 
-    def note(round: int, score: float, request: str = "") -> None:
-        sent = trained.get(round, 0) + requested
-        moments.append(Moment(round, score, sent, is_complete, request))
+    def train(until: int) -> Iterator[tuple[int, float]]:
+        for round in (t for t in scores if reached < t <= until):
+            yield trained.get(round, 0) + requested, scores[round]
 
-    def train(since: int, until: int) -> None:
-        for round in (t for t in scores if since < t <= until):
-            note(round, scores[round])
-
-    added, reached = request_rounds(run.events, run.state.round), 0
+    added = request_rounds(run.events, run.state.round)
     for past, rounds, score in zip(
-        run.carried_out, added, _scores_after_requests(run, added), strict=True
+        run.carried_out, added, scores_after_requests(run), strict=True
     ):
-        train(reached, rounds.start)
-        if not moments or moments[-1].round < rounds.start:
-            note(rounds.start, math.nan)
-        is_complete = is_complete and past.summary is not None
+        yield from train(rounds.start)
         requested += past.summary.bytes if past.summary else 0
-        note(rounds.stop, score, past.request_id)
+        yield trained.get(rounds.stop, 0) + requested, score
         reached = rounds.stop
-    train(reached, run.state.round)
-    return tuple(moments)
+    yield from train(run.state.round)
 
 
-def _scores_after_requests(run: TrainedRun, added: Sequence[range]) -> list[float]:
+def scores_after_requests(run: TrainedRun) -> list[float]:
     """Return the mean test score after each request; NaN where it is unknown."""
+    added = request_rounds(run.events, run.state.round)
     # A recovery curve leaves out the classes that are gone, and the history does not.
     is_comparable = not len(run.data.vanished_classes(np.zeros_like(run.data.keep)))
     stored = (x.summary.accuracy if x.summary else None for x in run.carried_out)

@@ -9,7 +9,6 @@ import pandas as pd
 import pytest
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.errors import InvalidArgumentError
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 
@@ -18,15 +17,14 @@ EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 def script():
     sys.path.insert(0, str(EXPERIMENTS))
     try:
-        yield importlib.import_module("deletion_capacity")
+        yield importlib.import_module("deletion_sequences")
     finally:
         sys.path.remove(str(EXPERIMENTS))
 
 
 @pytest.fixture(scope="module")
 def steps(script):
-    tiny = replace(script.QUICK, rounds=30, dp_rounds=5, cap=5e-3)
-    return pd.DataFrame(script.of_seed(tiny, 0))
+    return pd.concat(script.of_seed(script.QUICK, 0), ignore_index=True)
 
 
 @pytest.mark.parametrize(
@@ -43,56 +41,35 @@ def test_the_predicted_number_is_that_of_exact_composition(
 @pytest.mark.parametrize("protocol", ["newton-fisher", "fine-tune"])
 def test_rows_that_are_gone_do_not_pay_again(steps, protocol):
     rows = steps[steps.protocol == protocol]
-    assert list(rows.epsilon) == pytest.approx([0, 0.5, 0.5, 0.5, 0.5])
-    assert rows.stopped.iloc[-1] == "stopped after 4"
+    assert list(rows["epsilon-spent"]) == pytest.approx([0.5] * 4)
+    assert set(rows.refusal) == {""}
 
 
 def test_a_sequence_from_kept_state_ends_where_the_prediction_says(steps):
     rows = steps[steps.protocol == "newton-fisher, kept state"]
-    assert list(rows.deletions) == [0, 1, 2, 3]
-    assert list(rows.stopped) == ["", "", "", "budget"]
+    assert list(rows.step) == [1, 2, 3]
+    assert set(rows.refusal) == {"PrivacyBudgetExceededError"}
     scale = gaussian_noise_std(0.5, 1e-5, 1.0)
     expected = [gaussian_epsilon(k**0.5 / scale, 1e-5) for k in (1, 2, 3)]
-    assert list(rows.epsilon)[1:] == pytest.approx(expected, rel=1e-6)
-
-
-def test_private_training_hides_no_more_than_the_budget(steps):
-    rows = steps[steps.protocol == "dp-gossip"]
-    assert rows.epsilon.is_monotonic_increasing
-    assert rows.epsilon.max() <= 1.0
-    assert rows["mean"].nunique() == 1  # forgetting does nothing
+    assert list(rows["epsilon-spent"]) == pytest.approx(expected, rel=1e-6)
 
 
 def test_the_summary_shows_measured_beside_predicted(script, steps):
     table = script.summary(steps, 1e-5).set_index("protocol")
     kept = table.loc["newton-fisher, kept state"]
     assert kept[["predicted", "least", "most"]].tolist() == [3] * 3
-    assert table.loc["retrain", "of a retraining"] == 1
-    assert pd.isna(table.loc["dp-gossip", "predicted"])
-
-
-def test_a_sequence_can_be_cut_short(script):
-    tiny = replace(script.QUICK, rounds=5, most=1)
-    measured = importlib.import_module("deletion_sequences")
-    starts = measured.trained(tiny, script.data_of(tiny, 0), seed=0, budget=1.0)
-    run, protocol = measured.protocols_of(tiny, starts, 0.5)["newton-fisher"]
-    rows = list(measured.sequence(tiny, run, protocol, 0, most=1))
-    assert [row["stopped"] for row in rows] == ["", "stopped after 1"]
+    assert pd.isna(table.loc["fine-tune", "predicted"])
 
 
 def test_one_step_capacity_is_below_one_row_and_grows_with_l2(script):
-    low, high = (script.one_step_capacity(script.QUICK, l2) for l2 in (0.01, 0.3))
+    settings = (replace(script.QUICK, l2=l2) for l2 in (0.01, 0.3))
+    low, high = map(script.one_step_capacity, settings)
     assert high < 1
     assert high / low == pytest.approx(30**1.5)
 
 
-def test_a_budget_below_a_release_is_refused(script):
-    with pytest.raises(InvalidArgumentError, match="budgets: must be at least"):
-        replace(script.QUICK, budgets=(0.1,))
-
-
 def test_the_committed_table_is_of_the_full_preset_and_agrees_with_the_formula(script):
-    table = pd.read_csv(EXPERIMENTS / "expected" / "deletion_capacity.csv")
+    table = pd.read_csv(EXPERIMENTS / "expected" / "deletion_sequences.csv")
     pairs = {(r, b) for r in script.FULL.releases for b in script.FULL.budgets}
     newton = table[table.protocol == "newton-fisher, kept state"]
     assert set(zip(newton.release, newton.budget, strict=True)) == pairs
