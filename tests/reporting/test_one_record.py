@@ -62,7 +62,7 @@ class Study:
         # The first walk leaves its hops unset, and dp-gossip refuses these runs.
         hops = draw.choice([8, 12])
         self.protocols = {
-            "rr-du hops=None": {"use": "rr-du"},
+            "rr-du hops=default": {"use": "rr-du"},
             f"rr-du hops={hops}": {"use": "rr-du", "hops": hops},
             "newton-fisher epsilon=0.5": {"use": "newton-fisher", "epsilon": 0.5},
             "newton-fisher epsilon=2.0": {"use": "newton-fisher", "epsilon": 2.0},
@@ -211,7 +211,7 @@ def test_lines_has_the_stored_values_under_true_titles(study):
             if stated := {"rr-du": "hops", "newton-fisher": "epsilon"}.get(method):
                 (value,) = re.findall(rf"{stated} = ([\w.]+)", point["panel"])
                 value = float(value) if stated == "epsilon" else value
-                method += f" {stated}={value}".replace("default", "None")
+                method += f" {stated}={value}"
             values = study.stored(point[study.column], method, metric)
             assert_cell(values, point["mean"], point["spread"])
 
@@ -232,7 +232,7 @@ def test_privacy_utility_has_the_stored_values_and_epsilons(study):
     for point in points:
         setting, method = study.setting_in(point["panel"]), point["series"]
         if method == "rr-du":
-            method += f" hops={point['panel'].split()[-1]}".replace("default", "None")
+            method += f" hops={point['panel'].split()[-1]}"
         if method == "newton-fisher":
             method += f" epsilon={float(point['protocol-epsilon'])}"
             claims = [

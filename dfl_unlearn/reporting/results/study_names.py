@@ -19,7 +19,7 @@ from dfl_unlearn._core.row_names import (
 )
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
-from dfl_unlearn.reporting.results.dotted_settings import entry_at
+from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
     axis_value_text,
@@ -230,6 +230,9 @@ def _value_names(
     rows, groups = [], []
     for key, one in distinct.items():
         parts = {path[1:]: value for path, value in settings[key].items() if path}
+        if isinstance(one.value, Mapping) and chooses_protocol(one.field):
+            omitted = parts.keys() - flatten_settings(one.value)
+            parts |= {path: UNSET for path in omitted if parts[path] is None}
         rows.append((kinds[key], parts))
         is_named_object = bool(one.options) and "use" not in one.options
         groups.append(one.name if across_kinds and not is_named_object else kinds[key])

@@ -89,11 +89,11 @@ def test_a_long_label_has_only_the_settings_that_tell_it_apart():
     four = replace(three, method=SalUn(ratio=0.3, batch_size=7))
     assert labels(one, two) == ("at-peer.salun ratio=0.5", "at-peer.salun ratio=0.3")
     assert labels(two, three) == (
-        "at-peer.salun max_steps=None",
+        "at-peer.salun max_steps=default",
         "at-peer.salun max_steps=9",
     )
     assert labels(one, three) == (
-        "at-peer.salun ratio=0.5 max_steps=None",
+        "at-peer.salun ratio=0.5 max_steps=default",
         "at-peer.salun ratio=0.3 max_steps=9",
     )
     assert labels(one, four)[1] == "at-peer.salun ratio=0.3 batch_size=7 max_steps=9"

@@ -181,3 +181,29 @@ def test_dictionaries_name_the_values_of_every_axis(tmp_path):
         assert len(selected_blocks(table, where)) == 2
         places = {line.group[0][:2] for line in SweepLines(table.view, where).lines}
         assert places == {("east", "long")}
+
+
+@pytest.mark.long
+def test_all_tables_give_variants_the_same_names(tmp_path):
+    protocols = ["fine-tune", dfl.FineTune(rounds=2)]
+    request = ForgetRequest.whole_peer(3)
+    run = dfl.simulate(
+        "ring", dfl.PeerData.load(STUDY["data"], 4), "logistic", rounds=2
+    )
+    study = {"request": request, "protocols": protocols, "rounds": 2, **STUDY}
+    base = {
+        "data": {"use": STUDY["data"]},
+        "training": PLAIN | {"rounds": 2},
+        "forget": [{"kind": "peer", "peer": 3}],
+        "unlearning": [{"use": "fine-tune"}, {"use": "fine-tune", "rounds": 2}],
+        "evaluation": {"metrics": ["test-accuracy"]},
+    }
+    dfl.run_sweep(dfl.Sweep(base=base, axes={}), tmp_path, jobs=1)
+    for result in (
+        dfl.compare(run, request, protocols),
+        benchmark(**study),
+        dfl.BenchmarkResult.of(tmp_path),
+        dfl.tune(**study, trials=1),
+    ):
+        names = result.to_frame()["method"].tolist()[-2:]
+        assert names == ["fine-tune rounds=default", "fine-tune rounds=2"]
