@@ -67,13 +67,10 @@ def one_step(
     preservation=1.0,
     scale=0.1,
     fixed=0.001,
-    cap=None,
     t=0.5,
-    w_loss="labels",
     w_rate=5e-3,
     w_steps=20,
     rate=0.01,
-    own=None,
 ):
     """Parameters after one gradient step from ``current`` on all forgotten rows."""
     near = neighbours(p, forget, retain, k, by)
@@ -82,7 +79,7 @@ def one_step(
         return representation(q, x, normalize)
 
     centres = [sum(z(p, retain[j]) for j in s) / len(s) for s in near]
-    own = [z(p, x) for x in forget] if own is None else own
+    own = [z(p, x) for x in forget]
 
     def gaps(q):
         found = []
@@ -101,10 +98,7 @@ def one_step(
 
     def w_objective(w):
         q = curve(w)
-        if w_loss == "labels":
-            terms = [F.cross_entropy(logits(q, retain[j]), labels[j]) for j in union]
-        else:
-            terms = [d(z(q, retain[j]), z(p, retain[j])) for j in union]
+        terms = [F.cross_entropy(logits(q, retain[j]), labels[j]) for j in union]
         return sum(terms) / len(terms)
 
     with torch.no_grad():
@@ -117,7 +111,7 @@ def one_step(
             with torch.enable_grad():
                 w = adam(w_objective, fresh, w_rate, w_steps)
             alphas = gaps(curve(w))
-    alphas = [a.clamp(min=0, max=cap) for a in alphas]
+    alphas = [a.clamp(min=0) for a in alphas]
 
     leaf = current.clone().requires_grad_()
     found = gaps(leaf)

@@ -75,49 +75,6 @@ def test_two_stateless_optimizers_are_one(base):
     assert torch.equal(*ends)
 
 
-def test_sharing_both_moments_is_the_base_with_one_adam():
-    base = SfRon(iterations=20, optimizer=ADAM)
-    shared = DualOptim(
-        base=base,
-        forget_optimizer=ADAM,
-        retain_optimizer=ADAM,
-        decouple_m=False,
-        decouple_v=False,
-    )
-    task = task_of(base)
-    assert torch.equal(
-        shared.unlearn(task, RngTree(0)).params, base.unlearn(task, RngTree(0)).params
-    )
-
-
-@pytest.mark.parametrize("own_m", [False, True])
-@pytest.mark.parametrize("own_v", [False, True])
-def test_memory_is_what_the_moments_take(own_m, own_v):
-    method = DualOptim(
-        base=SfRon(iterations=10),
-        forget_optimizer=ADAMW,
-        retain_optimizer=ADAM,
-        decouple_m=own_m,
-        decouple_v=own_v,
-    )
-    task = task_of(method)
-    floats = method.unlearn(task, RngTree(0)).cost.optimizer_floats
-    assert floats == (2 + own_m + own_v) * len(task.params)
-
-
-def test_moments_in_bfloat16_repeat_and_stay_near():
-    exact = DualOptim(
-        base=SfRon(iterations=40), forget_optimizer=ADAMW, retain_optimizer=ADAM
-    )
-    rounded = replace(exact, state_dtype="bfloat16")
-    task = task_of(exact, dtype=torch.float32)
-    first, again = (rounded.unlearn(task, RngTree(0)).params for _ in range(2))
-    full = exact.unlearn(task, RngTree(0)).params
-    assert torch.equal(first, again)
-    moved = (full - task.params).norm()
-    assert 0 < (first - full).norm() < 0.1 * moved
-
-
 def test_a_base_may_be_a_name_or_a_method():
     assert DualOptim(base="salun") == DualOptim(base=SalUn())
     assert replace(DualOptim()) == DualOptim(base=SfRon())
@@ -144,15 +101,6 @@ def test_it_reads_and_serves_what_its_base_does():
         assert "class" in DualOptim(base="salun").kinds
     assert DualOptim(base=Scrub(rewind=True)).kinds == {"samples"}
     assert getattr(DualOptim(), "claim", None) is None
-
-
-def test_shared_moments_need_two_of_adams_kind():
-    with pytest.raises(InvalidHyperparameterError, match=r"retain_optimizer: .*'sgd'"):
-        DualOptim(decouple_m=False)
-    with pytest.raises(InvalidHyperparameterError, match=r"retain_optimizer: .*'sgd'"):
-        DualOptim(state_dtype="bfloat16")
-    with pytest.raises(ValueError, match="state_dtype: must be one of params, float32"):
-        DualOptim(state_dtype="int8")
 
 
 def test_the_budget_counts_the_mask_of_the_base():

@@ -17,7 +17,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc, _ManifSmcRun
 from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -79,12 +79,11 @@ def oracles(task, fresh, *, steps, **fields):
 @pytest.mark.parametrize("normalize", [True, False])
 @pytest.mark.parametrize("margin", ["fixed", "midpoint_random", "smc"])
 @pytest.mark.parametrize("variant", ["pull", "reference"])
-def test_the_steps_are_the_oracles(variant, margin, normalize, task):
+def test_the_steps_are_the_oracles(variant, margin, normalize, task, monkeypatch):
+    take_nearest_positives(monkeypatch)
     task, fresh = with_fresh(task)
     fields = {"variant": variant, "margin": margin, "normalize": normalize}
-    method = ManifSmc(
-        **fields, positive="nearest", batch_size=None, optimizer=SGD, epochs=3
-    )
+    method = ManifSmc(**fields, batch_size=None, optimizer=SGD, epochs=3)
     outcome = act(method, task)
     params, margins = oracles(task, fresh, steps=3, **fields)
     assert (outcome.params - task.params).abs().max() > 1e-4
@@ -99,9 +98,7 @@ def test_the_steps_are_the_oracles(variant, margin, normalize, task):
     ("fields", "same"),
     [
         ({"t": 0.2}, {"t": 0.2}),
-        ({"w_loss": "representation"}, {"w_loss": "representation"}),
         ({"w_steps": 3, "w_learning_rate": 0.1}, {"w_steps": 3, "w_rate": 0.1}),
-        ({"margin_max": 0.01}, {"cap": 0.01}),
         ({"margin": "fixed", "fixed_margin": 0.5}, {"margin": "fixed", "fixed": 0.5}),
         ({"margin_scale": 3.0}, {"scale": 3.0}),
         ({"preservation": 7.0}, {"preservation": 7.0}),
@@ -135,33 +132,18 @@ def test_a_row_whose_gap_is_reached_moves_no_more(task):
     assert not outcome.trace["loss"][still:].any()
 
 
-def test_a_class_centroid_is_the_mean_of_what_the_model_takes_for_the_class(task):
-    inputs = torch.cat([task.forget.inputs, task.retain.inputs])
-    classes = [int(oracle.logits(task.params, x).argmax()) for x in inputs]
-    own = []
-    for c in classes[: len(ROWS)]:
-        members = [x for x, k in zip(inputs, classes, strict=True) if k == c]
-        z = [oracle.representation(task.params, x) for x in members]
-        own.append(sum(z) / len(z))
-    fields = {"variant": "pull", "margin": "fixed"}
-    method = ManifSmc(**fields, own_centroid="class", batch_size=None, optimizer=SGD)
-    expected, _ = oracles(task, None, steps=1, own=own, **fields)
-    torch.testing.assert_close(act(method, task).params, expected, rtol=1e-12, atol=0)
+def take_nearest_positives(monkeypatch):
+    monkeypatch.setattr(_ManifSmcRun, "draw_positives", lambda run, _: run.near[:, 0])
 
 
-def test_a_positive_is_drawn_from_the_neighbours_anew_in_each_pass(task):
-    method = ManifSmc(variant="reference", margin="fixed", batch_size=None)
-    drawn = [act(replace(method, epochs=e), task, seed=1).params for e in (1, 2)]
-    nearest = [
-        act(replace(method, epochs=e, positive="nearest"), task, seed=1).params
-        for e in (1, 2)
-    ]
+def test_a_positive_is_drawn_from_the_neighbours(task, monkeypatch):
+    method = ManifSmc(variant="reference", margin="fixed", batch_size=None, epochs=2)
+    cases = method, replace(method, neighbours=1)
+    drawn = [act(each, task, seed=1).params for each in cases]
+    take_nearest_positives(monkeypatch)
+    nearest = [act(each, task, seed=1).params for each in cases]
     assert not torch.equal(drawn[0], nearest[0])
-    assert not torch.equal(drawn[1], nearest[1])
-    alone = replace(method, neighbours=1)
-    assert torch.equal(
-        act(alone, task).params, act(replace(alone, positive="nearest"), task).params
-    )
+    assert torch.equal(drawn[1], nearest[1])
 
 
 @pytest.mark.long
@@ -189,7 +171,7 @@ def test_forgotten_rows_move_to_their_neighbours_or_away_as_the_variant_says(
 
 def test_labels_of_forgotten_rows_change_nothing(task):
     wrong = TensorBatch(task.forget.inputs, (task.forget.labels + 1) % 3)
-    for fields in ({}, {"variant": "reference"}, {"own_centroid": "class"}):
+    for fields in ({}, {"variant": "reference"}):
         method = ManifSmc(**fields)
         assert "forget_labels" not in uses_of(method)
         changed = method.unlearn(replace(task, forget=wrong), RngTree(0))
@@ -201,11 +183,8 @@ def test_labels_of_forgotten_rows_change_nothing(task):
     ("fields", "parts"),
     [
         ({}, {"retain_labels", "fresh_start"}),
-        ({"w_loss": "representation"}, {"fresh_start"}),
         ({"margin": "midpoint_random"}, {"fresh_start"}),
         ({"margin": "fixed"}, set()),
-        ({"margin": "fixed", "own_centroid": "class"}, {"class_count"}),
-        ({"margin": "fixed", "own_centroid": "class", "variant": "reference"}, set()),
     ],
 )
 def test_it_uses_no_more_than_its_fields_need(fields, parts, task):
@@ -278,7 +257,6 @@ def test_a_reconstruction_says_that_it_is_one(task):
         ({"t": 1.0}, "t: must be a finite number > 0 and < 1, got 1.0"),
         ({"neighbours": 0}, "neighbours: must be an integer >= 1, got 0"),
         ({"preservation": -1}, "preservation: must be a finite number >= 0, got -1"),
-        ({"margin_max": float("nan")}, "margin_max: must be .* got nan"),
         ({"batch_size": 0}, "batch_size: must be an integer >= 1, got 0"),
     ],
 )

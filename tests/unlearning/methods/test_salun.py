@@ -28,8 +28,6 @@ ADAMW = LocalOptimizer(kind="adamw", learning_rate=0.01, weight_decay=0.1)
             base=base,
             forget_optimizer=ADAMW,
             retain_optimizer=ADAMW,
-            decouple_m=False,
-            state_dtype="bfloat16",
         ),
     ],
 )

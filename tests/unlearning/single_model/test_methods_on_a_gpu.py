@@ -13,7 +13,6 @@ from torch import nn
 from dfl_unlearn import FlatModel, ForgetRequest, PeerData, SimulationConfig, simulate
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.single_model.interface import Budget, methods
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -21,9 +20,7 @@ CLASS, SAMPLES = ForgetRequest.class_(1), ForgetRequest.samples(0, [0, 1])
 ADAM = LocalOptimizer(kind="adam", learning_rate=1e-3)
 METHODS = {name: methods.build(name) for name in row_methods() if name != "original"}
 METHODS |= {
-    "dual-optim in bfloat16": DualOptim(retain_optimizer=ADAM, state_dtype="bfloat16"),
     "influence by cg": methods.build("influence-unlearning", solver="cg"),
-    "manif-smc by class": methods.build("manif-smc", own_centroid="class", w_steps=1),
     "manif-smc, fixed": methods.build("manif-smc", variant="reference", margin="fixed"),
     "r2d, proximal": methods.build("r2d", start="proximal", steps=1),
     "r2d with noise": methods.build("r2d", epsilon=1.0, smoothness=9, gradient_bound=9),
