@@ -118,21 +118,6 @@ def test_filter_refuses_an_unknown_column_by_name():
         table(row()).filter(colour="red")
 
 
-def test_pivot_reads_network_rows_unless_peers_or_hops_are_asked_for():
-    t = table(*measured("test-accuracy", {"before": [0.0, 0.5], "after": [0.5, 1.0]}))
-    wide = t.pivot("metric", "world")
-    assert wide.loc["test-accuracy", "before"] == 0.25
-    assert wide.loc["test-accuracy", "after"] == 0.75
-    by_hop = t.pivot(["metric", "hop"], "world")
-    assert by_hop.loc[("test-accuracy", 1), "after"] == 1.0
-    assert len(by_hop) == 2
-
-
-def test_pivot_averages_what_falls_into_one_cell():
-    t = table(row(seed=0, value=0.0), row(seed=1, value=1.0))
-    assert t.pivot("metric", "world").loc["test-accuracy", "after"] == 0.5
-
-
 def test_concat_joins_tables_in_order():
     joined = ResultsTable.concat([table(row(case="a")), table(row(case="b"))])
     assert [r["case"] for r in joined.rows] == ["a", "b"]

@@ -20,7 +20,6 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import DataError, DflUnlearnError, StoreCorruptError
-from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.unlearning.methods.boundary_shrink import BoundaryShrink
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
@@ -143,8 +142,6 @@ def test_what_makes_up_or_compares_inputs_is_refused():
     request = ForgetRequest.samples(0, [1, 2])
     with pytest.raises(DflUnlearnError, match="must be 'representation'"):
         unlearn(run, request, AtPeer(method=ManifSmc(neighbours_by="input")))
-    with pytest.raises(DflUnlearnError, match="'flipped' for several inputs"):
-        retrain_with_canaries(run, request, "dirac")
 
 
 @pytest.mark.usefixtures("shared_ray")

@@ -1,4 +1,4 @@
-"""Table of metric values, with filtering, pivoting, printing, CSV and Parquet.
+"""Table of metric values, with filtering, printing, CSV and Parquet.
 
 A row is one value of one metric, for one peer or the whole network, before a request,
 after it, or for the retrained reference. pandas is imported only when a data frame is
@@ -18,10 +18,6 @@ from typing import TYPE_CHECKING, Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn._core.key_value_format import (
-    distinguishing_settings,
-    distinguishing_settings_by_group,
-)
 from dfl_unlearn._core.roster import as_key
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.errors import InvalidArgumentError
@@ -60,13 +56,6 @@ __all__ = [
 _FORMULA = ("=", "+", "-", "@")
 _HEADER = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
 _LEFT = (0, 1, 7)
-_TELLING = (
-    *("metric", "set", "world", "protocol", "settings", "request", "run", "unit"),
-    INFLUENCE_MODE,
-)
-"""Columns that distinguish values, in the order in which they become levels."""
-_LAST = ("case", "round")
-"""Columns that distinguish values of one seed if the others do not."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,36 +229,6 @@ class ResultsTable:
             map(dict, rows), self.refutations, self.notes, self.named
         )
 
-    def pivot(
-        self, index: str | Sequence[str], columns: str | Sequence[str]
-    ) -> "pd.DataFrame":
-        """Return a pivot table of the values, averaged over replicates.
-
-        Replicates differ only in the seed (and in the peer, when pivoting by hop). A
-        protocol that was tried with several settings is labelled with those that
-        differ, as in ``newton-fisher epsilon=0.01``. Any other difference within a cell
-        (``world``, metric, request, run) becomes a further column level.
-
-        Args:
-            index: Column or columns whose values name the rows.
-            columns: Column or columns whose values name the columns.
-
-        Returns:
-            A frame of means. A pivot by ``peer``, ``name`` or ``hop`` uses the per-peer
-            rows and any other uses the network-level rows, so that no value counts
-            twice.
-
-        Raises:
-            InvalidArgumentError: If a column is unknown, or values of one seed differ
-                in no column.
-        """
-        down, across = _as_tuple(index), _as_tuple(columns)
-        _check_columns(down + across)
-        by_peer = {"peer", "name", "hop"} & {*down, *across}
-        chosen = (row for row in self.rows if (row["peer"] == NETWORK) != bool(by_peer))
-        frame = ResultsTable(rows=tuple(chosen))._frame((*COLUMNS, *MORE_COLUMNS))
-        return pivot_replicates(frame, down, across)
-
     def to_csv(self, path: str | Path) -> Path:
         """Write the rows atomically to a CSV file in an existing directory.
 
@@ -402,10 +361,6 @@ def _format_csv_column(name: str, column: list[Any]) -> Iterable[str]:
     return map(written.__getitem__, column)
 
 
-def _as_tuple(columns: str | Sequence[str]) -> tuple[str, ...]:
-    return (columns,) if isinstance(columns, str) else tuple(columns)
-
-
 def _check_columns(columns: tuple[str, ...]) -> None:
     for column in columns:
         if column not in (*COLUMNS, *MORE_COLUMNS):
@@ -413,67 +368,3 @@ def _check_columns(columns: tuple[str, ...]) -> None:
                 f"column: must be one of {', '.join((*COLUMNS, *MORE_COLUMNS))}, "
                 f"got {validate.safe_repr(column)}"
             )
-
-
-def pivot_replicates(
-    frame: "pd.DataFrame", down: Sequence[str], across: Sequence[str]
-) -> "pd.DataFrame":
-    """Pivot metric rows, averaging over replicates; see ``ResultsTable.pivot``.
-
-    ``frame`` has ``COLUMNS``, ``settings`` and ``run``, and its rows are either all per
-    peer or all network-level.
-    """
-    by = [*down, *across]
-    if "protocol" in by:
-        frame["protocol"] = _protocol_labels(frame)
-        frame["settings"] = ""
-    if frame["run"].nunique() > 1:
-        frame["run"] = frame["run"].map(distinguishing_settings(frame["run"]))
-    for column in _TELLING:
-        if column not in by and _varies_within_cell(frame, by, column):
-            by.append(column)
-    one = ["seed", "peer"]
-    frame = frame.drop_duplicates([*dict.fromkeys([*by, *one, "value"])])
-    for column in _LAST:
-        if column not in by:
-            again = frame[frame.duplicated([*dict.fromkeys([*by, *one])], keep=False)]
-            if _varies_within_cell(again, [*dict.fromkeys([*by, *one])], column):
-                by.append(column)
-    again = frame[frame.duplicated([*dict.fromkeys([*by, *one])], keep=False)]
-    if len(again):
-        raise InvalidArgumentError(_ambiguous_rows_message(again))
-    return frame.pivot_table(
-        index=list(down), columns=by[len(down) :], values="value", aggfunc="mean"
-    )
-
-
-def _protocol_labels(frame: "pd.DataFrame") -> list[str]:
-    """Label each protocol with the settings in which its variants differ."""
-    pairs = list(zip(frame["protocol"], frame["settings"], strict=True))
-    words = distinguishing_settings_by_group(pairs)
-    return [f"{pair[0]} {words[pair]}".rstrip() for pair in pairs]
-
-
-def _varies_within_cell(frame: "pd.DataFrame", by: list[str], column: str) -> bool:
-    """Return whether a column has several values within one cell."""
-    if frame[column].nunique() < 2:
-        return False
-    return bool((frame.groupby(by, observed=True)[column].nunique() > 1).any())
-
-
-def _ambiguous_rows_message(rows: "pd.DataFrame") -> str:
-    """Return the error message for values that no column distinguishes."""
-    first = rows.iloc[0]
-    same = ["metric", "world", "protocol", "request", "seed", "peer", "case"]
-    alike = (rows[same] == first[same]).all(axis=1)
-    values = " and ".join(f"{value:.6g}" for value in rows[alike]["value"][:2])
-    about = validate.strip_control_chars(
-        f"{first['metric']} {first['world']} {first['protocol']}, request "
-        f"{first['request'] or '-'}, seed {first['seed']}"
-    )
-    return (
-        f"rows: must differ in some column unless they are replicates, got {values} "
-        f"for {about}; they come from different settings or runs and cannot be "
-        "averaged: name them, "
-        "ResultsTable.concat({'first': table, 'second': other})"
-    )

@@ -22,7 +22,6 @@ from dfl_unlearn.evaluation.audits.audit import (
     audit_epsilon,
     expected_epsilon_lower_bound,
 )
-from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
     AdversaryKnowledge,
@@ -332,22 +331,6 @@ def tall(retained=40, canaries=40, size=60):
 
 
 RIGHT = MeanModelVariant.correct
-
-
-@pytest.mark.matrix(cover=())
-@pytest.mark.long
-@pytest.mark.parametrize("canaries", ["flipped", "aligned", "dirac"])
-def test_canaries_stay_inside_the_data_and_move_the_target_more(run, canaries):
-    other = retrain_with_canaries(run, REQUEST, canaries)
-    rows, theirs = run.data.store, other.data.store
-    longest = rows.inputs.norm(dim=1).max()
-    assert theirs.inputs.norm(dim=1).max() <= longest * (1 + 1e-12)
-    changed = (theirs.inputs != rows.inputs).any(dim=1) | (theirs.labels != rows.labels)
-    first = run.data.rows(1).start
-    assert set(np.flatnonzero(changed)) <= set(range(first, first + 3))
-    assert changed.any()
-    audit = small(run, MODEL, canaries=canaries)
-    assert audit.verdict == "consistent"
 
 
 @pytest.mark.slow

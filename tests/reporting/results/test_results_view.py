@@ -173,14 +173,3 @@ def test_requests_of_one_id_are_told_apart_by_what_goes():
         "retrain (all data of peer 1)",
         "retrain (all data of peer 2)",
     )
-
-
-def test_two_settings_of_a_protocol_have_a_column_each():
-    outcomes = three_outcomes(made_run())[:2]
-    wide = (
-        ResultsView.of(outcomes).table.filter(world="after").pivot("metric", "protocol")
-    )
-    assert sorted(wide) == [
-        "newton-fisher curvature=default",
-        "newton-fisher curvature=diag_fisher",
-    ]
