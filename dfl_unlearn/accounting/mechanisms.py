@@ -75,7 +75,7 @@ class SampledGaussianMechanism:
         noise_multiplier: Noise std over sensitivity, at least 0; 0 gives no privacy.
         steps: Number of steps, at least 1, all with the same rate and noise.
         adjacency: The neighbouring relation of the sensitivity. The bound is not proven
-            for ``replace_one``; use ``RdpCurve.to_adjacency`` for that.
+            for ``replace_one``.
     """
 
     rate: float

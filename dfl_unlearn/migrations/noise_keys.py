@@ -48,6 +48,10 @@ _FIXED: Mapping[str, Mapping[str, Any]] = {
         "noise_mode": "simulated",
     },
     "at-peer": {
+        "counterpart": None,
+        "influence_weights": "uniform",
+        "dissemination": "tree",
+        "influence_threshold": 0.0,
         "reach": None,
         "share_forget": False,
         "maintain_steps": 0,

@@ -1091,12 +1091,7 @@ class FlatModel:
         return self._loss(outputs, labels)
 
     def constants(
-        self,
-        radius: float,
-        clip_norm: float | None = None,
-        *,
-        param_norm: float | None = None,
-        label_bound: float | None = None,
+        self, radius: float, clip_norm: float | None = None
     ) -> Mapping[str, Assumption]:
         """Return the constants that bounds and certificates use.
 
@@ -1104,8 +1099,6 @@ class FlatModel:
             radius: B > 0, bound on ``||x||`` over all samples, or on ``||(x, 1)||`` if
                 the model has a bias.
             clip_norm: Norm to which training clips per-sample gradients, or None.
-            param_norm: R, bound on ``||params||``: squared error only.
-            label_bound: Y, bound on ``|y|``: squared error only.
 
         Returns:
             ``strong_convexity``, ``smoothness``, ``gradient_bound`` and
@@ -1113,13 +1106,9 @@ class FlatModel:
             (``models/sequential/convex_loss_constants.py`` has the formulas); for a
             model that is not convex at most ``gradient_bound``, by clipping.
         """
-        bounds: dict[str, Any] = {
-            "clip_norm": clip_norm,
-            "param_norm": param_norm,
-            "label_bound": label_bound,
-        }
-        given = {name: bound for name, bound in bounds.items() if bound is not None}
-        validate.number(above=0, radius=radius, **given)
+        validate.number(above=0, radius=radius)
+        if clip_norm is not None:
+            validate.number(above=0, clip_norm=clip_norm)
         if not self.convex:
             return constants_without_convexity(clip_norm)
         if self.label_loss is not None:
@@ -1127,7 +1116,7 @@ class FlatModel:
             return constants_over_labels(
                 self.label_loss, self.l2, radius, clip_norm, columns, is_mean=is_mean
             )
-        return convex_constants(self.loss_name, self.l2, radius, **bounds)
+        return convex_constants(self.loss_name, self.l2, radius, clip_norm=clip_norm)
 
     def weakly_convex_constants(self, radius: float) -> Mapping[str, Assumption]:
         """Return the proven constants of a nonconvex loss; most models have none.

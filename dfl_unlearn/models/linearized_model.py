@@ -186,12 +186,7 @@ class LinearizedModel(FlatModel):
         return True
 
     def constants(
-        self,
-        radius: float,
-        clip_norm: float | None = None,
-        *,
-        param_norm: float | None = None,
-        label_bound: float | None = None,
+        self, radius: float, clip_norm: float | None = None
     ) -> Mapping[str, Assumption]:
         """Return the constants of a linear model with radius ``jacobian_bound``.
 

@@ -26,7 +26,7 @@ from dfl_unlearn.accounting import (
     rdp_conversion,
     sampled_gaussian,
 )
-from dfl_unlearn.accounting.bounds import langevin, network_dp, prv_crosscheck
+from dfl_unlearn.accounting.bounds import langevin, prv_crosscheck
 from dfl_unlearn.accounting.bounds import rewind_sensitivity as rewind
 from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
@@ -141,15 +141,6 @@ def test_a_tiny_cost_is_bounded_by_the_total_variation():
         variation = mp.sqrt(1 - mp.exp(-cost))
         assert call(rdp.rdp_to_epsilon, [2.0], [cost], variation * 1.001).epsilon == 0
         assert call(rdp.rdp_to_epsilon, [2.0], [cost], variation * 0.999).epsilon > 0
-
-
-def test_replacing_a_sample_is_removing_one_and_adding_one():
-    for costs in cases((0.1, 0.2), (0.3, 0.4), (0.5, 0.6), (0.7, 0.8), (2, 3)):
-        curve = call(
-            rdp.RdpCurve, orders=(4, 6, 7, 8, 9), values=costs, adjacency="add_remove"
-        )
-        replaced = curve.to_adjacency("replace_one").values[0]
-        assert_above(replaced, costs[3] * 3.5 / 3 + costs[2])
 
 
 @pytest.mark.parametrize(
@@ -373,19 +364,6 @@ def test_the_fraction_to_rewind_divides_the_noise():
 MIXING = np.array([[6, 4, 0, 0], [2, 5, 3, 0], [0, 1, 7, 2], [0, 0, 5, 5]]) / 10
 
 
-def test_the_published_pairwise_loss_sums_over_the_messages_heard():
-    expected = np.zeros(4)
-    for t, observer, sender in product(range(5), range(4), range(4)):
-        row = np.linalg.matrix_power(MIXING, t)[sender]
-        if abs(observer - sender) == 1:
-            expected[observer] += 3 / (2 * 1.7**2) * row[1] ** 2 / (row @ row)
-    (losses,) = network_dp.network_dp_pairwise(
-        [3.0], MIXING, source=1, rounds=5, noise_multiplier=1.7
-    )
-    for loss, exact in zip(losses, expected, strict=True):
-        assert_above(loss, exact, 1e-14)
-
-
 @pytest.mark.parametrize("iterations", [0, 3, 24, 600, 2000])
 @pytest.mark.parametrize("lipschitz", [0.9, 1.2])
 @pytest.mark.parametrize("steady", [False, True])
@@ -526,16 +504,3 @@ def test_the_margin_of_a_conversion_covers_each_summand(monkeypatch):
     terms = np.array([0.8, np.log(3 / 4), -np.log(4) / 3, -np.log(1e-3) / 3])
     worst = np.sum(terms + COARSE * np.abs(terms))
     assert_near(rdp.rdp_to_epsilon([4.0], [0.8], 1e-3).epsilon, worst)
-
-
-def test_the_margins_in_a_network_grow_with_the_number_of_operations(monkeypatch):
-    def bounds():
-        pairwise = network_dp.network_dp_pairwise(
-            [3.0], MIXING, source=1, rounds=5, noise_multiplier=1.7
-        )
-        return pairwise[0, 0]
-
-    fine = bounds()
-    monkeypatch.setattr(network_dp, "_EPS", COARSE)
-    roundoffs = (bounds() / fine - 1) / COARSE
-    assert roundoffs == pytest.approx(16 + 4 * 4 * 5)

@@ -102,10 +102,9 @@ def test_it_is_never_above_one_coin_for_all():
         assert (curve.values <= whole.values * (1 + 1e-12)).all()
 
 
-def test_the_relation_is_kept_and_converts_to_forgetting():
+def test_the_relation_is_kept():
     curve = group_curve(steps(0.1, 2, 10), 4)
     assert curve.adjacency == "add_remove"
-    assert curve.to_adjacency("unlearn").adjacency == "unlearn"
 
 
 def test_a_group_has_a_record():

@@ -9,7 +9,6 @@ from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.training import train
-from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.interface import methods, takes_rows
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
@@ -92,10 +91,8 @@ def test_it_serves_what_it_says_and_refuses_the_rest(network, name, kind):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_documents_itself_and_is_not_for_rows(name):
+def test_it_documents_itself(name):
     assert methods.help(name).endswith(".")
-    with pytest.raises(UnsupportedRequestError, match="which is for graphs"):
-        AtPeer(reentry="all", counterpart=name)
 
 
 def test_every_method_serves_these_requests_and_networks():

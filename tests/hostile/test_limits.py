@@ -11,7 +11,6 @@ from dfl_unlearn._core.run_size_limits import (
     PEERS,
     check_limit,
 )
-from dfl_unlearn.accounting.bounds.network_dp import network_dp_pairwise
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.messages import transport
 from dfl_unlearn.engine.messages.transport import Transport
@@ -50,16 +49,6 @@ REFUSED = {
     "parameters of a resnet8": (
         lambda: models.build("resnet8", width=8000, groups=8, **SQUARE),
         r"500000000 parameters",
-    ),
-    "privacy between all pairs": (
-        lambda: network_dp_pairwise(
-            [2.0],
-            load_topology("ring", n=2001).weights,
-            source=0,
-            rounds=1,
-            noise_multiplier=1.0,
-        ),
-        r"network_dp_pairwise: must have at most 2000 peers for a dense",
     ),
 }
 

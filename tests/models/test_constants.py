@@ -37,12 +37,11 @@ def test_constants_follow_the_formulas():
             "hessian_lipschitz": 2**0.5 * b**3 / (3 * 3**0.5),
         }
     )
-    assert values(build("linear", 0), b, param_norm=2.0, label_bound=3.0) == (
+    assert values(build("linear", 0), b) == (
         pytest.approx(
             {
                 "strong_convexity": 0.2,
                 "smoothness": b**2 + 0.2,
-                "gradient_bound": b * (b * 2 + 3),
                 "hessian_lipschitz": 0.0,
             }
         )
@@ -63,8 +62,6 @@ def test_sources_say_where_a_constant_comes_from():
     assert logistic.constants(RADIUS, clip_norm=1.0)["gradient_bound"].source == (
         "clipped"
     )
-    bounded = build("linear", 0).constants(1.0, param_norm=1.0, label_bound=1.0)
-    assert bounded["gradient_bound"].source == "assumed"
 
 
 def test_clipping_below_the_bound_costs_what_it_breaks():
@@ -161,8 +158,6 @@ def test_impossible_bounds_are_refused():
         {"radius": 0.0},
         {"radius": float("inf")},
         {"radius": 1.0, "clip_norm": 0.0},
-        {"radius": 1.0, "param_norm": -1.0},
-        {"radius": 1.0, "label_bound": float("nan")},
     ):
         name, value = list(fields.items())[-1]
         with pytest.raises(InvalidArgumentError, match=f"{name}: .*got {value}"):

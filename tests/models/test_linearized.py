@@ -120,7 +120,7 @@ def test_a_linear_model_at_zero_stays_what_it_is(classes):
 
 def test_a_regression_has_no_gradient_bound_since_its_start_has_none():
     model = linearized(mlp((16,), 0))
-    assert "gradient_bound" not in model.constants(1.0, param_norm=1, label_bound=1)
+    assert "gradient_bound" not in model.constants(1.0)
 
 
 def test_factors_do_not_depend_on_which_rows_were_seen_together():

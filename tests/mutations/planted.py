@@ -16,7 +16,6 @@ from mutations import watched, watched_training
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise import clip_and_add_noise as release_module
-from dfl_unlearn.accounting.rdp import RdpCurve
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.messages.transport import Transport
@@ -96,15 +95,6 @@ def ball_without_factor():
         return project(vector, radius, centre) / 2
 
     return mock.patch.object(release_module, "project_ball_", broken)
-
-
-def exchange_without_factor():
-    """An exchanged record is taken to cost what a removed one does."""
-
-    def broken(self, adjacency, *, group_size=1):
-        return replace(self, adjacency=adjacency)
-
-    return mock.patch.object(RdpCurve, "to_adjacency", broken)
 
 
 def removal_without_factor():
@@ -375,12 +365,6 @@ BUGS = [
             rewinding_without_factor,
         ),
         ("mean instead of max", SHIFT, watched.farther_than_claimed, mean_distance),
-        (
-            "exchange without factor 2",
-            SHIFT,
-            watched_training.exchange_costs_more,
-            exchange_without_factor,
-        ),
         (
             "divided by the realized batch",
             SHIFT,

@@ -26,16 +26,13 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds import global_objective
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.errors import MissingRecordError, StaleModelError
+from dfl_unlearn.errors import StaleModelError
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.correction_weights import (
-    check_influence_weights,
-)
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
@@ -193,11 +190,7 @@ def state_goes_along(seed):
 def record_goes_along(seed):
     """The next request finds no influence that training with the data left behind."""
     outcome = unlearn(small_run(seed), SMALL, NewtonFisher())
-    try:
-        check_influence_weights("empirical", outcome.as_run(), owner=1)
-    except MissingRecordError:
-        return False
-    return True
+    return outcome.as_run().record is not None
 
 
 def step_misses(seed):

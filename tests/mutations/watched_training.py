@@ -8,9 +8,6 @@ import torch
 from mutations import detectors
 from networks import blobs
 
-from dfl_unlearn.accounting.mechanisms import GaussianMechanism
-from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
-from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
@@ -91,26 +88,3 @@ def row_moves_more(seed):
         scale = torch.from_numpy(RATE * (sizes + 1.0))
         shifts += ((one - other).norm(dim=1) * scale).tolist()
     return detectors.sensitivity_check(shifts, CLIP)
-
-
-def exchange_costs_more(seed):
-    """Sums of clipped rows with one row exchanged, against the converted curve."""
-    rng = np.random.default_rng(seed)
-    rows, size = int(rng.integers(1, 6)), int(rng.integers(1, 6))
-    removed = rdp_curve_of(
-        GaussianMechanism(noise_std=NOISE, sensitivity=CLIP, adjacency="add_remove")
-    )
-    exchanged = removed.to_adjacency("replace_one")
-    alpha, value = exchanged.orders[0], exchanged.values[0]
-    claimed = NOISE * float(np.sqrt(2 * value / alpha))
-    shifts = []
-    for trial in range(1001):
-        given = torch.from_numpy(rng.normal(size=(rows, size)) * 3)
-        other = given.clone()
-        other[0] = torch.from_numpy(rng.normal(size=size) * 3)
-        if trial == 1000:
-            other[0] = -9 * given[0]
-            given[0] *= 9
-        sums = [clip_rows(values, CLIP)[0].sum(0) for values in (given, other)]
-        shifts.append(float((sums[0] - sums[1]).norm()))
-    return detectors.sensitivity_check(shifts, claimed)

@@ -40,7 +40,6 @@ OTHER = {
     **dict.fromkeys(("seed_offset", "rewind_rounds"), (1,)),
     **dict.fromkeys(("sparsify", "align_to"), (0.5,)),
     "rewind": (1.0,),
-    "influence_threshold": (0.2,),
     "steps": (),
     "hops": (),
 }

@@ -7,7 +7,7 @@ Per sample, with ``||x|| <= B`` (``||(x, 1)|| <= B`` with a bias), a linear map
 | --- | --- | --- | --- |
 | binary logistic | B | B^2/4 + lambda | B^3/(6 sqrt 3) |
 | softmax | sqrt(2) B | B^2/2 + lambda | sqrt(2) B^3/(3 sqrt 3) |
-| squared error | B (B R + Y), for norm(theta) <= R, abs(y) <= Y | B^2 + lambda | 0 |
+| squared error | unbounded | B^2 + lambda | 0 |
 
 The curvature of softmax in direction u (a unit matrix) is the variance, and its rate of
 change the third central moment, of a random entry of ``v = u x``, whose entries lie
@@ -22,7 +22,7 @@ of a convex function, and only their bound remains.
 
 from math import sqrt
 
-from dfl_unlearn._core.assumption import Assumption, Source
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 
@@ -32,8 +32,6 @@ def convex_constants(
     radius: float,
     *,
     clip_norm: float | None = None,
-    param_norm: float | None = None,
-    label_bound: float | None = None,
 ) -> dict[str, Assumption]:
     """Return the constants of a linear model with a convex loss.
 
@@ -43,7 +41,6 @@ def convex_constants(
     """
     b = radius
     slope: float | None
-    source: Source = "proven"
     if loss == "binary-logistic":
         slope, curvature, change = b, b**2 / 4, b**3 / (6 * sqrt(3))
         formula = "binary logistic: L = B, B^2/4 + lambda, M = B^3/(6 sqrt 3)"
@@ -53,10 +50,7 @@ def convex_constants(
         formula = "softmax: L = sqrt(2) B, B^2/2 + lambda, M = sqrt(2) B^3/(3 sqrt 3)"
     else:
         slope, curvature, change = None, b**2, 0.0
-        if param_norm is not None and label_bound is not None:
-            # The caller asserts that parameters and labels stay within these bounds.
-            slope, source = b * (b * param_norm + label_bound), "assumed"
-        formula = "squared error: L = B (B R + Y), B^2 + lambda, M = 0"
+        formula = "squared error: B^2 + lambda, M = 0"
     note = f"{formula}; B = {b:g}"
     found: dict[str, Assumption] = {}
     clips = clip_norm is not None and (slope is None or clip_norm < slope)
@@ -77,7 +71,7 @@ def convex_constants(
         return found
     if slope is not None:
         found["gradient_bound"] = Assumption(
-            name="gradient bound (L)", value=slope, source=source, note=note
+            name="gradient bound (L)", value=slope, source="proven", note=note
         )
     found["hessian_lipschitz"] = Assumption(
         name="Hessian-Lipschitz constant (M)",

@@ -1,23 +1,12 @@
 from fractions import Fraction
 
-import networkx as nx
-import numpy as np
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles import network as oracle
 
-from dfl_unlearn.accounting.bounds.network_dp import (
-    lamri_noise_std,
-    network_dp_pairwise,
-)
+from dfl_unlearn.accounting.bounds.network_dp import lamri_noise_std
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, rdp_to_epsilon
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    InvalidPrivacyParameterError,
-    UnknownPeerError,
-)
-from dfl_unlearn.topology.mixing import metropolis_hastings
+from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 
 shifts = st.floats(1e-3, 10)
 noises = st.floats(1e-2, 100)
@@ -56,32 +45,6 @@ def test_the_sources_noise_meets_the_oracle(bound, value):
 # --- gossip -----------------------------------------------------------------------
 
 
-def test_the_pairwise_sum_meets_the_oracle():
-    weights = metropolis_hastings(nx.path_graph(4))
-    (row,) = network_dp_pairwise(
-        [1.0], weights, source=0, rounds=3, noise_multiplier=1.0
-    )
-    np.testing.assert_allclose(
-        row, [0.36231884, 1.27888199, 0.36231884, 0.02173913], atol=5e-9
-    )
-
-
-@settings(deadline=None)
-@given(n=st.integers(2, 6), rounds=st.integers(0, 5), data=st.data())
-def test_the_pairwise_sum_is_its_definition(n, rounds, data):
-    source = data.draw(st.integers(0, n - 1))
-    ours = network_dp_pairwise(
-        [2.0, 5.0],
-        metropolis_hastings(nx.path_graph(n)),
-        source=source,
-        rounds=rounds,
-        noise_multiplier=3.0,
-    )
-    exact = oracle.path_weights(n)
-    slow = [float(oracle.pairwise_sum(exact, source, v, rounds)) for v in range(n)]
-    np.testing.assert_allclose(ours, np.outer([1 / 9, 5 / 18], slow), rtol=1e-12)
-
-
 def test_the_pairwise_sum_is_no_bound_on_all_messages_together():
     exact = oracle.path_weights(4)
     published = oracle.pairwise_sum(exact, 0, 3, 3)
@@ -102,11 +65,3 @@ def test_arguments_out_of_range_are_named():
         lamri_noise_std(1.0, 1.0, 1e-5, restart=0.1, hops=5, peers=1, kappa=1.0)
     with pytest.raises(InvalidPrivacyParameterError, match=r"delta: .* got 1\.0"):
         lamri_noise_std(1.0, 1.0, 1.0, restart=0.1, hops=5, peers=5, kappa=1.0)
-    weights = metropolis_hastings(nx.path_graph(4))
-    given_ = {"rounds": 2, "noise_multiplier": 1.0}
-    with pytest.raises(UnknownPeerError, match=r"source: .* got 4"):
-        network_dp_pairwise([2.0], weights, source=4, **given_)
-    with pytest.raises(InvalidArgumentError, match=r"orders: .*0\.5"):
-        network_dp_pairwise([0.5], weights, source=0, **given_)
-    with pytest.raises(InvalidArgumentError, match="weights: must be a square"):
-        network_dp_pairwise([2.0], np.ones((2, 3)), source=0, **given_)

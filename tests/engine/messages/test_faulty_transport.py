@@ -25,12 +25,7 @@ from dfl_unlearn.engine.messages.faulty_transport import (
 )
 from dfl_unlearn.engine.messages.log import MessageLog
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    RefusedError,
-    StaleModelError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import RefusedError, StaleModelError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 
@@ -183,14 +178,6 @@ def test_waiting_for_who_is_gone_ends():
     with pytest.raises(RefusedError, match="peer 4, one that was down for 12 rounds"):
         transport.wait_for(4)
     transport.wait_for(0)
-
-
-def test_what_would_depend_on_losses_is_refused():
-    transport = transport_of(MessageLoss(p=0.1))
-    with pytest.raises(UnsupportedRequestError, match="use 'tree', 'flood' or 'push'"):
-        transport.broadcast(0, "noised model", 8, "gossip_average")
-    with pytest.raises(InvalidArgumentError, match="must be given with how='push'"):
-        transport.broadcast(0, "noised model", 8, "push")
 
 
 @pytest.mark.parametrize("copy", [0, 1])

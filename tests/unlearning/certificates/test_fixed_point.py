@@ -18,7 +18,6 @@ from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
-from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
     newton_solve_fixed_point,
@@ -93,18 +92,9 @@ def test_the_mean_models_correction_leaves_the_known_errors(trained):
     )
     h = float(network_objective(trained).hessian(full).diagonal().mean())
     assert h == pytest.approx(0.6068255507, abs=5e-11)
-    weights = {
-        "uniform": np.ones(4),
-        "resolvent": resolvent_weights(path4(), 2, 0.1, h, "cta"),
-    }
-    known = {
-        "uniform": [0.01442, 0.00736, 0.02170, 0.00415],
-        "resolvent": [0.01079, 0.00666, 0.00734, 0.00609],
-    }
-    for name, a in weights.items():
-        corrected = trained.state.params + torch.from_numpy(a)[:, None] * delta
-        error = (corrected - torch.tensor(RETAINED)).norm(dim=1)
-        np.testing.assert_allclose(error, known[name], atol=5e-6, err_msg=name)
+    corrected = trained.state.params + delta
+    error = (corrected - torch.tensor(RETAINED)).norm(dim=1)
+    np.testing.assert_allclose(error, [0.01442, 0.00736, 0.02170, 0.00415], atol=5e-6)
 
 
 @pytest.mark.parametrize(

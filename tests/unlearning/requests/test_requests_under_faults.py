@@ -248,8 +248,8 @@ def test_no_old_model_gets_into_the_tracker_of_a_peer_that_comes_late():
 def handed_to(peers, real):
     """A broadcast that reaches these peers only, where nobody hands it on."""
 
-    def broadcast(self, source, kind, nbytes, how, generator=None):
-        real(self, source, kind, nbytes, how, generator)
+    def broadcast(self, source, kind, nbytes, how):
+        real(self, source, kind, nbytes, how)
         self.clock = 13
         self.carried[peers], self.applied[peers] = self.required, 5
         rows = np.array(peers[1:])

@@ -17,7 +17,6 @@ from dfl_unlearn.engine.failures.fault_models import ScheduledChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.personal_state import PINNED
 from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
     MissingInputError,
     UnknownNameError,
     UnsupportedRequestError,
@@ -179,9 +178,8 @@ def test_the_requester_alone_changes(run):
     assert not list(outcome.messages)
 
 
-@pytest.mark.parametrize("how", ["tree", "flood", "push"])
-def test_a_delta_reaches_every_peer_once(run, how):
-    protocol = AtPeer(method=TUNE, reentry="delta", dissemination=how)
+def test_a_delta_reaches_every_peer_once(run):
+    protocol = AtPeer(method=TUNE, reentry="delta")
     outcome = unlearn(run, REQUEST, protocol)
     expected = run.state.params + change(run)
     torch.testing.assert_close(outcome.state.params, expected, rtol=1e-12, atol=1e-14)
@@ -189,33 +187,6 @@ def test_a_delta_reaches_every_peer_once(run, how):
     assert any("without noise" in note for note in outcome.notes)
     told = {message.target for message in outcome.messages} | {OWNER}
     assert told == set(range(6))
-
-
-def test_a_delta_that_is_averaged_reaches_peers_as_multiples(run):
-    protocol = AtPeer(method=TUNE, reentry="delta", dissemination="gossip_average")
-    outcome = unlearn(run, REQUEST, protocol)
-    rounds = run.topology.mixing_rounds()
-    held = 6 * dilution_weights(run.topology, OWNER, rounds)[-1]
-    expected = torch.from_numpy(held)[:, None] * change(run)
-    torch.testing.assert_close(
-        outcome.state.params - run.state.params, expected, rtol=1e-9, atol=1e-12
-    )
-    assert any("averaging" in note for note in outcome.notes)
-
-
-def test_a_delta_by_the_resolvent_is_largest_at_the_requester():
-    run = simulate(
-        "ring",
-        blobs(SIZES, dtype=np.float64),
-        "logistic",
-        SimulationConfig.plain(rounds=6, evaluate_every=0, dtype="float64"),
-    )
-    protocol = AtPeer(method=TUNE, reentry="delta", influence_weights="resolvent")
-    outcome = unlearn(run, REQUEST, protocol)
-    delta = change(run)
-    shares = (outcome.state.params - run.state.params) @ delta / (delta @ delta)
-    assert int(shares.argmax()) == OWNER
-    assert float(shares.sum()) == pytest.approx(6, rel=1e-9)
 
 
 def test_all_lets_the_others_tune_on_their_own_rows(run):
@@ -230,11 +201,9 @@ def test_all_lets_the_others_tune_on_their_own_rows(run):
 
 
 def test_all_takes_a_counterpart_that_never_sees_forgotten_rows(run):
-    protocol = AtPeer(method=Ascent(), reentry="all", counterpart=FineTune(epochs=1))
+    protocol = AtPeer(method=Ascent(), reentry="all")
     assert all(moved(run, unlearn(run, REQUEST, protocol)))
     assert AtPeer(method=Ascent(), reentry="all").neighbours_method == FineTune()
-    with pytest.raises(InvalidHyperparameterError, match=r"counterpart.*ascent"):
-        AtPeer(method=TUNE, reentry="all", counterpart=Ascent())
 
 
 def test_the_counterpart_of_a_method_on_the_past_is_itself():
@@ -444,12 +413,8 @@ def test_an_adaptive_request_is_noted(run):
     [
         ({"reentry": "everywhere"}, "reentry.*everywhere"),
         ({"rewind_rounds": 2}, "rewind_rounds.*rewind_network"),
-        ({"influence_threshold": 0.1}, "influence_threshold.*rewind_network"),
-        ({"counterpart": FineTune()}, "counterpart.*all"),
         ({"reentry": "rewind_network"}, "method.*fine-tune, which would not run"),
         ({"gossip_after": "rest"}, "gossip_after.*rest"),
-        ({"influence_weights": "even"}, "influence_weights.*even"),
-        ({"dissemination": "pigeon"}, "dissemination.*pigeon"),
     ],
 )
 def test_fields_that_do_not_go_together_are_refused(fields, message):
@@ -541,16 +506,12 @@ def test_alone_nothing_of_the_old_model_is_in_the_new_ones_rounding(reentry):
 
 
 def test_a_registered_name_is_the_method_with_its_defaults():
-    by_name = AtPeer(method="salun", reentry="all", counterpart="fine-tune")
-    assert by_name == AtPeer(
-        method=methods.build("salun"), reentry="all", counterpart=FineTune()
-    )
+    by_name = AtPeer(method="salun", reentry="all")
+    assert by_name == AtPeer(method=methods.build("salun"), reentry="all")
     assert by_name.label == "at-peer.salun.all"
     assert protocol_of(form_of(by_name)) == by_name
     with pytest.raises(UnknownNameError, match=r"method: 'salum' .*did you mean 'salu"):
         AtPeer(method="salum")
-    with pytest.raises(UnknownNameError, match="counterpart: 'tune' is not"):
-        AtPeer(reentry="all", counterpart="tune")
 
 
 def test_a_bare_method_is_wrapped(run):

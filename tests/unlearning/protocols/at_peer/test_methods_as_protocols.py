@@ -23,11 +23,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
-    UnknownNameError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import UnknownNameError, UnsupportedRequestError
 from dfl_unlearn.experiment.sweeps.search_design import (
     candidates,
     protocol_from_table,
@@ -85,7 +81,7 @@ def test_the_control_changes_nothing(run, asked):
 
 @pytest.mark.parametrize(
     "protocol",
-    ["sisa", AtPeer(method="sisa"), AtPeer(reentry="all", counterpart="sisa")],
+    ["sisa", AtPeer(method="sisa")],
 )
 def test_several_peers_refuse_sisa(run, protocol):
     with pytest.raises(UnsupportedRequestError, match="sisa, which trains a new"):
@@ -257,11 +253,6 @@ def test_a_whole_peer_takes_only_forget_steps(run, name, departure):
 def test_a_method_that_needs_retained_neighbours_refuses_a_whole_peer(run):
     with pytest.raises(UnsupportedRequestError, match="centroid needs a retain set"):
         unlearn(run, ForgetRequest.whole_peer(3), "manif-centroid")
-
-
-def test_options_that_would_be_ignored_are_rejected():
-    with pytest.raises(InvalidHyperparameterError, match="dissemination: must be"):
-        replace(AtPeer.for_network("salun"), dissemination="push")
 
 
 @pytest.mark.parametrize("reentry", ["", ".mean_delta"])

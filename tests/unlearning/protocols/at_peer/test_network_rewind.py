@@ -181,18 +181,6 @@ def test_the_nearest_recorded_round_before_is_taken():
     assert torch.equal(outcome.state.params, full.state.params)
 
 
-def test_peers_that_the_data_hardly_reached_keep_their_models():
-    run = linear_run(sizes=(20, 24, 18, 22, 20, 20, 20, 20))
-    short = unlearn(run, REQUEST, rewind(2, influence_threshold=0.12))
-    kept = (short.state.params == run.state.params).all(dim=1)
-    assert 0 < int(kept.sum()) < 8
-    assert not kept[0]
-    assert short.certificate is None
-    everyone = unlearn(run, REQUEST, rewind(2))
-    assert short.cost.sample_gradients < everyone.cost.sample_gradients
-    assert any("kept their models" in note for note in short.notes)
-
-
 def test_a_second_request_begins_at_the_same_state():
     """Two requests in a row are both at once, noise aside."""
     run = linear_run()
@@ -454,7 +442,6 @@ def test_more_rounds_than_there_were_are_refused():
     ("fields", "message"),
     [
         ({"gossip_rounds": 2}, "gossip_rounds"),
-        ({"method": R2d(), "influence_threshold": 0.1}, "influence_threshold"),
         ({"method": R2d(start="proximal")}, "checkpoint"),
         ({"method": R2d(bound="published")}, "tight"),
     ],

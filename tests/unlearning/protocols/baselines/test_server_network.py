@@ -90,7 +90,6 @@ def test_models_are_those_of_flowers_fedavg(sizes, weighting, equal):
         (lambda t: t.exchange("x", 8), 12),
         (lambda t: t.all_reduce("x", 8, 2), 12),
         (lambda t: t.broadcast(2, "x", 8, "flood"), 6),
-        (lambda t: t.notify(2, "x", 8, hops=1), 6),
         (lambda t: t.from_server("x", 8), 6),
         (lambda t: t.send(2, 4, "x", 8), 2),
     ],

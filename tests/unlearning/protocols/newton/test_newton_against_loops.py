@@ -29,14 +29,8 @@ from uneven_network import (
 from dfl_unlearn import NewtonFisher
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import ResidualExceedsCapError
-from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.unlearning.certificates import dsgd_fixed_point
-from dfl_unlearn.unlearning.certificates.correction_weights import (
-    correction_weights,
-    mean_fisher_diagonal,
-)
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
-from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton import correction_solvers, shared_solve
 
 CAP = 30.0  # loose, so that one step is enough
@@ -164,44 +158,6 @@ def test_a_distance_may_reach_the_cap_but_not_exceed_it():
         assert outcome.certificate.status == status
     with pytest.raises(ResidualExceedsCapError):
         removal.unlearn(replace(one_step, residual_cap=distance / 1e3))
-
-
-def influence_weights(removal, how):
-    run = removal.run
-    objective = network_objective(run, DATA.without(removal.request))
-    theta = run.state.mean()
-    curvature = mean_fisher_diagonal(objective, theta, run.rng, removal.request)
-    weights = correction_weights(how, run, removal.request, objective, theta, run.rng)
-    return weights, curvature
-
-
-@pytest.mark.parametrize("form", ["cta", "atc"])
-def test_the_resolvent_weights_are_the_limit_of_training_on_a_quadratic(form):
-    local = {"steps": 3, "weight_decay": 0.2, "lr_schedule": "inverse_sqrt"}
-    removal = Removal("class", form=form, rounds=4, **local)
-    weights, curvature = influence_weights(removal, "resolvent")
-    mixing = removal.run.topology.weights.toarray()
-    push = np.isin(range(N), removal.request.peers)
-    response = np.zeros(N)
-    for _ in range(800):
-        stepped = response
-        for _ in range(3):
-            stepped = stepped - RATE / np.sqrt(4) * ((curvature + 0.2) * stepped - push)
-        if form == "atc":
-            response = mixing @ stepped
-        else:
-            response = mixing @ response + stepped - response
-    assert_close(weights, response / response.mean())
-
-
-def test_traced_weights_are_each_peers_multiple_of_the_mean_response():
-    removal = Removal(form="atc", rounds=4)
-    trace = track_influence(removal.run, removal.request, every=4, vectors=True)
-    response = trace.vectors[-1]
-    multiples = np.linalg.lstsq(response.mean(0)[:, None], response.T, rcond=None)[0]
-    assert_close(influence_weights(removal, "exact")[0], multiples[0])
-    norms = track_influence(removal.run, 2, "norm_bound").norms[-1]
-    assert_close(influence_weights(removal, "empirical")[0], norms / norms.mean())
 
 
 def test_local_models_get_the_correction_and_the_noise_of_d8():

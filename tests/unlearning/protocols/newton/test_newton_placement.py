@@ -10,28 +10,15 @@ from minimizer import exact_minimizer
 from networks import blobs, full_batch
 from noises import measured, noise_of, share_noise
 
-from dfl_unlearn import AtPeer, load_topology
+from dfl_unlearn import load_topology
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
-    MissingRecordError,
-    ResidualExceedsCapError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import InvalidHyperparameterError, ResidualExceedsCapError
 from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.tracing.exact_influence import track_influence
-from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.correction_weights import (
-    correction_weights,
-    mean_fisher_diagonal,
-)
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
@@ -205,69 +192,6 @@ def test_alignment_is_refused_where_it_changes_nothing():
 
 
 # --- influence weights ---------------------------------------------------------
-
-
-@pytest.mark.parametrize("how", ["uniform", "resolvent", "empirical", "exact"])
-def test_weights_sum_to_the_number_of_peers(run, how):
-    kept = network_objective(run, run.data.without(REQUEST))
-    request = replace(REQUEST.resolve(run.data), request_id="r0")
-    a = correction_weights(how, run, request, kept, run.state.mean(), run.rng)
-    assert a.sum() == pytest.approx(N)
-    if how != "uniform":
-        assert a.argmax() == 1 or how == "exact"
-        assert a.std() > 1e-3
-
-
-def test_exact_weights_are_the_best_multiples_of_the_mean_response(run):
-    kept = network_objective(run, run.data.without(REQUEST))
-    request = REQUEST.resolve(run.data)
-    a = correction_weights("exact", run, request, kept, run.state.mean(), run.rng)
-    s = track_influence(run, request, vectors=True).vectors[-1]
-    best = [np.linalg.lstsq(s.mean(0)[:, None], row, rcond=None)[0][0] for row in s]
-    np.testing.assert_allclose(a, best, rtol=1e-9)
-
-
-def test_several_local_steps_are_one_of_their_joint_size():
-    local = LocalSteps(batch_size=None, steps=3)
-    config = replace(full_batch("atc", rounds=3), local=local)
-    run = simulate("ring", DATA, "logistic", config)
-    kept = network_objective(run)
-    request = replace(REQUEST, request_id="r0")
-    theta = run.state.mean()
-    a = correction_weights("resolvent", run, request, kept, theta, run.rng)
-    h = mean_fisher_diagonal(kept, theta, run.rng, request)
-    assert h == pytest.approx(float(kept.hessian(theta).diagonal().mean()))
-    step = 1 - (1 - 0.1 * h) ** 3
-    expected = resolvent_weights(run.topology, 1, 1.0, step, "atc")
-    np.testing.assert_allclose(a, expected, rtol=1e-9)
-
-
-def test_a_rule_that_the_run_does_not_carry_is_refused_first(run):
-    def delta(how):
-        return AtPeer(reentry="delta", influence_weights=how)
-
-    steep = replace(run.config, local=LocalSteps(learning_rate=0.5))
-    with pytest.raises(UnsupportedRequestError, match="grows without limit"):
-        unlearn(
-            simulate("ring", DATA, "logistic", steep),
-            REQUEST,
-            delta("empirical"),
-        )
-    bare = simulate(
-        "ring",
-        DATA,
-        "logistic",
-        replace(run.config, record=RecordPlan(parts=frozenset())),
-    )
-    for how in ("empirical", "exact"):
-        with pytest.raises(MissingRecordError):
-            unlearn(bare, REQUEST, delta(how))
-    tracked = simulate(
-        "ring", DATA, "logistic", replace(run.config, trainer=GradientTracking())
-    )
-    with pytest.raises(UnsupportedRequestError, match="must be 'uniform'"):
-        unlearn(tracked, REQUEST, delta("resolvent"))
-    assert unlearn(tracked, REQUEST, delta("uniform")).status == "complete"
 
 
 @settings(max_examples=10, deadline=None)
