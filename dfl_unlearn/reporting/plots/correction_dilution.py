@@ -3,7 +3,7 @@
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from dfl_unlearn.reporting.plots._style import log_axis, peer_label
+from dfl_unlearn.reporting.plots._style import log_axis, number_axis, peer_label
 from dfl_unlearn.reporting.plots.influence import (
     EVEN,
     SHORT_NAME,
@@ -97,7 +97,7 @@ def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> 
     some = evenly_spaced_indices(len(rounds), _MOST_DOTS).tolist()
     dots = {"marker": "o", "markersize": 4, "mec": "white", "mew": 0.6}
     draw_hop_distance_curves(axes, shown.measured, linestyle="", markevery=some, **dots)
-    axes.locator_params(axis="x", integer=True)
+    number_axis(axes, "x", "integer")
     axes.grid(axis="y")
     axes.set_xlabel("mixing rounds after the correction")
     axes.set_ylabel("fraction of the correction")
@@ -112,9 +112,10 @@ def _draw_forget_loss(axes: Axes, shown: ForgetLosses, who: str) -> None:
             text = f"{name}, this peer"
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
-    axes.locator_params(axis="x", integer=True)
+    number_axis(axes, "x", "integer")
     axes.grid(axis="y")
     axes.set_xlabel("gossip rounds after the correction")
+    number_axis(axes, "y")
     axes.set_ylabel("loss on the forget set")
     axes.set_title(
         escape_without_truncating(shown.name),

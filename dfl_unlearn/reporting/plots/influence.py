@@ -7,7 +7,6 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.colors import ListedColormap
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
@@ -17,6 +16,7 @@ from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUE
 from dfl_unlearn.reporting.plots._style import (
     escape_label,
     log_axis,
+    number_axis,
     peer_label,
     percent_axis,
     separate_labels,
@@ -131,7 +131,8 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     top = max(1.0, *(curve.y.max(initial=0.0) for curve in curves))
     axes.set_ylim(-0.05 * top, 1.07 * top)
     percent_axis(axes)
-    axes.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
+    axes.set_xlim(-0.3, max(axes.dataLim.x1, 1) + 0.3)
+    number_axis(axes, "x", "integer")
     axes.grid(axis="y")
     owners = {peer for outcome in view.outcomes for peer in outcome.request.peers}
     origin = "the nearest owner"
@@ -170,7 +171,7 @@ def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
     axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
     axes.set_ylim(influence_scale_floor(n), 1.3)
     axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
-    log_axis(axes, "x")
+    log_axis(axes, "x", "integer")
     log_axis(axes, "y", percent)
     axes.grid(axis="y")
     axes.set_xlabel("round")
@@ -224,7 +225,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
             rasterized=True,
         )
     axes.invert_yaxis()
-    log_axis(axes, "x")
+    log_axis(axes, "x", "integer")
     axes.set_xlabel("round")
     borders = np.flatnonzero(np.diff(trace.hops[order])) + 1
     # A white line would hide a thin band, and white means that a peer was not reached.
@@ -274,8 +275,8 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     if cone := shown.cone:
         axes.plot(cone.x, cone.y, color=INK, lw=1.2, ls=(0, (4, 3)), label=cone.name)
     axes.set_ylim(shown.log_range)
-    log_axis(axes, "y")
-    axes.set_xticks(range(0, far + 1, far // 11 + 1))
+    log_axis(axes, "y", "integer")
+    number_axis(axes, "x", "integer")
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
     axes.set_xlabel(_of_graph(hops_from(labels, trace.source), trace.scheduled))

@@ -1,6 +1,5 @@
 """Figure of the course of influence, from the first round to the last."""
 
-import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -8,7 +7,6 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_marker
@@ -35,10 +33,9 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, INK
-from dfl_unlearn.reporting.scales.ticks import percent
+from dfl_unlearn.reporting.scales.ticks import axis_ticks, percent
 from dfl_unlearn.tracing.reach_time_summary import describe_joins
 
-_MOST_TICKS = 6
 _LEAST_DECADES = 1.5
 _FAN = 0.04  # of all rounds, between the ends of two jumps
 _ZERO_ROW = 0.15  # of the height of the logarithmic part
@@ -105,9 +102,7 @@ def draw_course(axes: Axes, course: CourseOfInfluence) -> list[Line2D]:
     is_late = course.arrival > 0.9 * right
     word.set(ha="right" if is_late else "center", size=small_font_size())
     axes.set(xlim=(0, 1.03 * right), xlabel="round")
-    rounds = MaxNLocator(5, integer=True, steps=[1, 2, 5, 10])
-    ticks = rounds.tick_values(0, course.last_round)
-    axes.set_xticks([t for t in ticks if 0 <= t <= course.last_round])
+    axes.set_xticks(list(axis_ticks(0, course.last_round, "integer")))
     scale.apply(axes)
     return keys
 
@@ -115,7 +110,7 @@ def draw_course(axes: Axes, course: CourseOfInfluence) -> list[Line2D]:
 def _look(branch: Branch, stagger: float) -> dict[str, Any]:
     """Return the options of a branch's line; its middle marker is at ``stagger``."""
     name = label_with_guarantee(branch.name, branch.claim)
-    label = escape_without_truncating(f"{name}: {format_share(branch.shares[-1])}")
+    label = escape_without_truncating(f"{name}: {percent(branch.shares[-1])}")
     if branch.style is None:
         return {"label": label, "color": GREY, "linewidth": 1.4}
     # Markers are staggered, so that branches that coincide remain visible.
@@ -123,11 +118,6 @@ def _look(branch: Branch, stagger: float) -> dict[str, Any]:
     marks = sorted({0, round(stagger * last), last})
     line = {"label": label, "linewidth": 1.2, "markevery": marks}
     return line | method_marker(branch.style, branch.claim, 4.2)
-
-
-def format_share(share: float) -> str:
-    """Format a share of the influence; there is none to share before it has begun."""
-    return percent(share) if math.isfinite(share) else "-"
 
 
 @dataclass(frozen=True)
@@ -154,12 +144,7 @@ class _DistanceAxis:
         return np.where(distances > 0, distances, self.zero)
 
     def apply(self, axes: Axes) -> None:
-        top = math.floor(math.log10(self.high))
-        bottom = math.ceil(math.log10(self.low))
-        step = math.ceil((top - bottom + 1) / _MOST_TICKS)
-        ticks = {
-            10.0**power: f"{10.0**power:g}" for power in range(top, bottom - 1, -step)
-        }
+        ticks = axis_ticks(self.low, self.high, log=True)
         end = self.low
         if self.has_zero:
             ticks[self.zero] = "exactly 0"

@@ -10,7 +10,8 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
 from dfl_unlearn._core.progress import counted
-from dfl_unlearn.reporting.plots.influence_course import draw_course, format_share
+from dfl_unlearn.reporting.plots._style import number_axis
+from dfl_unlearn.reporting.plots.influence_course import draw_course
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_coloured_topology,
     node_positions,
@@ -29,6 +30,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, INFLUENCE, INK
+from dfl_unlearn.reporting.scales.ticks import percent
 
 # All lengths are in inches.
 _WIDTH = 8.4
@@ -155,7 +157,7 @@ class CourseFilm:
             smallest=_SMALLEST_NODE,
         )
         is_apart = moment.is_unlearned and branch is not self._course.unasked
-        self._shares[k].set(text=format_share(share), color=INK if is_apart else GREY)
+        self._shares[k].set(text=percent(share), color=INK if is_apart else GREY)
 
     def _stage(self, moment: Moment) -> str:
         if moment.round == self._course.last_round > self._course.arrival:
@@ -174,8 +176,7 @@ class CourseFilm:
         bar = self._figure.colorbar(ScalarMappable(self._norm, _COLOURS), axes)
         bar.outline.set_visible(False)
         bar.set_label("distance; white: 0", size=small_font_size())
-        axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
-        axes.minorticks_off()
+        number_axis(axes, "y")
 
     def _box(
         self, left: float, bottom: float, wide: float, tall: float

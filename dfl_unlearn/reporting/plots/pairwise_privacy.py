@@ -3,10 +3,9 @@
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.reporting.plots._style import peer_label, percent_axis
+from dfl_unlearn.reporting.plots._style import number_axis, peer_label, percent_axis
 from dfl_unlearn.reporting.plots.influence import hops_from
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
@@ -57,8 +56,8 @@ def pairwise_epsilon_by_hops(view: ResultsView, figure: Figure) -> None:
     right.set_ylim(0, 1.1 * np.nan_to_num(shares[others]).max(initial=0) or 1)
     percent_axis(right)
     for axes in (left, right):
-        axes.set_xlim(0.5, max(hops.max(), 1) + 0.5)
-        axes.xaxis.set_major_locator(MaxNLocator(8, integer=True, min_n_ticks=1))
+        axes.set_xlim(0.5, max(hops.max(), 2) + 0.5)
+        number_axis(axes, "x", "integer")
         axes.set_xlabel(hops_from(view.topology.labels, source))
         axes.grid(axis="y")
     who = peer_label(view.topology.labels, source)
@@ -103,4 +102,5 @@ def _draw_epsilon(axes: Axes, privacy: PrivacyByPeer) -> None:
         label=f"observer of all messages: {round_up(loss.local_epsilon, 3):g}",
     )
     axes.set_ylim(0, 1.1 * loss.local_epsilon or 1)
+    number_axis(axes, "y")
     axes.set_ylabel(f"ε at δ = {loss.delta:g}")

@@ -9,7 +9,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core.peer_names import peer_labels
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, escape_label, peer_label
+from dfl_unlearn.reporting.plots._style import (
+    TWO_COLUMNS,
+    escape_label,
+    number_axis,
+    peer_label,
+)
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_coloured_topology,
     node_positions,
@@ -113,8 +118,7 @@ def _draw_bars(axes: Axes, ranking: PeerRanking, colours: Floats, width: float) 
     axes.axvline(0, color=INK, linewidth=0.6)
     axes.set_yticks(rows, names, size=small_font_size())
     axes.tick_params(axis="y", length=0)
-    axes.locator_params(axis="x", nbins=5, min_n_ticks=3)
-    axes.xaxis.set_major_formatter(lambda value, _: f"{value:.3g}")
+    number_axis(axes, "x")
     meaning = f"rise of the {ranking.loss_name} without the peer's data"
     axes.set(ylim=(len(names) - 0.4, -0.6), ylabel="peer")
     axes.set_xlabel(wrap_to_width(meaning, 0.6 * width))

@@ -7,10 +7,10 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
-from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.plots._style import log_axis, number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantees_by_label, method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -118,8 +118,7 @@ def _draw_retraining_gap_bars(
         reach = max(reach, -gap.low, gap.high)
     axes.axvline(0, color=INK, linewidth=1)
     axes.set_xlim(-1.1 * reach if shown.compared else 0, 1.1 * reach)
-    axes.xaxis.set_major_locator(MaxNLocator(nbins=4, steps=[1, 2, 5, 10]))
-    axes.locator_params(axis="x", nbins=5)
+    number_axis(axes, "x")
     axes.grid(axis="x")
     axes.set_xlabel(shown.unit, fontsize=small_font_size())
     rows, score = shown.metric.replace("mse", "MSE").split("-", 1)
@@ -146,10 +145,8 @@ def _draw_costs(axes: Axes, view: ResultsView, looks: list[dict[str, Any]]) -> N
             k,
             f"{format_count(count)}\n{format_bytes(outcome.cost.payload_bytes)} sent",
         )
-    axes.set_xscale("log")
     axes.set_xlim(floor, 1.3 * max(max(known), 10 * floor))
-    axes.xaxis.set_major_formatter(lambda value, _: format_count(value))
-    axes.minorticks_off()
+    log_axis(axes, "x", "gradients")
     axes.grid(axis="x")
     axes.set_title("Cost")
     axes.set_xlabel("gradient evaluations", fontsize=small_font_size())

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import method_marker, spread_key
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -73,7 +73,7 @@ def draw_recovery(
     columns = each if each > 1 else min(len(shown), 2 if narrow else 3)
     columns = 1 if narrow and len(shown) <= 3 else columns
     titles = metric_titles(shown)
-    names = [f"{titles[panel.metric].removesuffix(' rate')} (%)" for panel in shown]
+    names = [titles[panel.metric].removesuffix(" rate") for panel in shown]
     tight = narrow and each > 1 and columns > 1  # no room for labels between panels
     high = 2.1 if len(shown) == 1 else 1.15 if tight else 1.45 if narrow else 1.7
     panels = setting_panels(
@@ -89,11 +89,14 @@ def draw_recovery(
         if not panel.lines:
             axes.set_axis_off()
             continue
-        keys |= {str(key.get_label()): key for key in _draw_panel(axes, panel, tight)}
+        keys |= {str(key.get_label()): key for key in _draw_panel(axes, panel)}
         if not any(below.lines for below in shown[k + columns :: columns]):
             axes.set_xlabel("round" if tight else "recovery round")
         if not tight and (each > 1 or k % columns == 0):
             axes.set_ylabel(names[k].replace("-class ", "-class\n"))
+    for k, axes in enumerate(panels[each:]):  # a metric has one scale in all settings
+        axes.sharey(panels[k % each])
+        axes.autoscale()
     add_height(figure, scale_length_to_font(0.2))
     seeds = [line.seeds for panel in shown for line in panel.lines]
     spread = [spread_key(seeds)] if max(seeds) > 1 else []
@@ -104,7 +107,7 @@ def draw_recovery(
     keep_rows(figure, lambda: recovery_rows(shown))
 
 
-def _draw_panel(axes: Axes, panel: RecoveryPanel, tight: bool) -> list[Line2D]:
+def _draw_panel(axes: Axes, panel: RecoveryPanel) -> list[Line2D]:
     keys, end = [], panel.last_round
     bands = sum(len(line.rounds) > 1 for line in panel.lines) <= _MOST_BANDS
     for k, line in enumerate(panel.lines):
@@ -131,13 +134,10 @@ def _draw_panel(axes: Axes, panel: RecoveryPanel, tight: bool) -> list[Line2D]:
         elif spread.any():
             ends = (x[marks], low[marks], high[marks])
             axes.vlines(*ends, color=look["color"], linewidth=0.7, zorder=1)
-    least, most = axes.get_ylim()
-    if most - least < 0.02:  # noise would look like a difference
-        axes.set_ylim(least - 0.01, most + 0.01)
-    axes.yaxis.set_major_formatter(
-        lambda value, _: f"{100 * value:.3g}" if -1e-9 < value < 1 + 1e-9 else ""
-    )
-    axes.locator_params(axis="y", nbins=4 if tight else 6, steps=[1, 2, 5, 10])
-    axes.locator_params(axis="x", nbins=5, integer=True, steps=[1, 2, 5, 10])
+    # A range of a point or two would make noise look like a difference.
+    middle = np.clip(axes.dataLim.intervaly.mean(), 0.01, 0.99)
+    axes.update_datalim([(0, middle - 0.01), (0, middle + 0.01)], updatex=False)
+    number_axis(axes, "y", "fraction")
+    number_axis(axes, "x", "integer")
     axes.grid(axis="y")
     return keys

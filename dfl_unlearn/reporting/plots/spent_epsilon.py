@@ -8,12 +8,12 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.ticker import MaxNLocator
 from numpy.typing import ArrayLike
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError, RefusedError, UnsupportedRequestError
+from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
@@ -42,6 +42,7 @@ from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, PALE
+from dfl_unlearn.reporting.scales.ticks import axis_ticks
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _APART = 0.3  # from the numbers of an epsilon axis to its two rows, relative to them
@@ -106,9 +107,9 @@ def panels_over_rounds(figure: Figure, count: int) -> list[Axes]:
     panels = panel_grid(figure, count, 1, sharex=True)
     for axes in panels:
         axes.grid(axis="y")
-        axes.locator_params(axis="y", nbins=4)
+        number_axis(axes, "y")
     panels[-1].set_xlabel("round")
-    panels[-1].locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
+    number_axis(panels[-1], "x", "integer")
     figure.align_ylabels(panels)
     return panels
 
@@ -252,10 +253,7 @@ def epsilon_axis(
     top = float(finite.max()) if finite.size else 1.0
     low = -_APART * top if has_exact else 0.0
     high = (1 + _APART) * top
-    numbers = MaxNLocator(3 if has_exact else 5, steps=[1, 2, 5, 10]).tick_values(
-        0, top
-    )
-    ticks = {x: f"{x:g}" for x in numbers if finite.size and 0 <= x <= 1.05 * top}
+    ticks = axis_ticks(0, 1.05 * top, most=4 if has_exact else 6) if finite.size else {}
     rows = {low: "exact"} if has_exact else {}
     if has_exact or (shown > VACUOUS_ABOVE).any():
         rows[high] = "no bound"

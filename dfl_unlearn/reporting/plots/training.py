@@ -10,9 +10,8 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
-from dfl_unlearn.reporting.plots._style import SHAPES, log_axis, percent_axis
+from dfl_unlearn.reporting.plots._style import SHAPES, log_axis, number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -61,6 +60,7 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     The line is the mean over peers; the band spans the worst to the best peer.
     """
     scores = score_curves_on_test_set(view)
+    unit = "fraction" if scores.fraction else ""
     width, narrow = width_and_panel_stacking(figure)
     high = scale_length_to_font(2.3 if narrow else 2.9)
     resize(figure, width, high)
@@ -81,8 +81,7 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
             figure, width, high + rows + frame if narrow else max(high, rows + frame)
         )
         _draw_final_scores(right, scores.final, names, view.styles)
-        if scores.fraction:
-            percent_axis(right, "x")
+        number_axis(right, "x", unit)
     else:
         left = figure.subplots()
     band = left.fill_between(scores.mean.x, scores.worst.y, scores.best.y)
@@ -90,8 +89,7 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     _draw_over_rounds(left, scores.mean)
     _mark_events(left, view)
     left.set_ylabel(scores.name)
-    if scores.fraction:
-        percent_axis(left)
+    number_axis(left, "y", unit)
     left.set_title(f"Training\n{scores.sampled}".rstrip())
     keys = guarantee_keys(one.claim for one in scores.final)
     legend_below(figure, [left.lines[0], band, *keys])
@@ -145,8 +143,7 @@ def _draw_runs(
         look: Any = {"color": colour, "marker": shape, "markevery": slice(-1, None)}
         axes.plot(curve.x, curve.y, label=escape_without_truncating(curve.name), **look)
     axes.set_ylabel(first.rising_score)
-    if first.score == "accuracy":
-        percent_axis(axes)
+    number_axis(axes, "y", "fraction" if first.score == "accuracy" else "")
     axes.grid(axis="y")
     return axes
 
@@ -156,7 +153,7 @@ def draw_accuracy_of_runs(runs: Mapping[str, TrainedRun], figure: Figure) -> Non
     curves = score_vs_rounds_curves(runs)
     axes = _draw_runs(curves, runs, figure)
     axes.set_xlabel("round")
-    axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
+    number_axis(axes, "x", "integer")
     add_title(figure, "Mean over peers during training")
     add_caption(figure, f"The mean {axes.get_ylabel()} of each run's peers, by round.")
     legend_below(figure, list(axes.lines))
@@ -168,11 +165,10 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
     curves = score_vs_bytes_curves(runs)
     axes = _draw_runs(curves, runs, figure)
     if suits_log_axis(np.concatenate([curve.x for curve in curves])):
-        log_axis(axes, "x", format_bytes)
+        log_axis(axes, "x", "bytes")
     else:
         axes.set_xlim(0, max(1.05 * axes.dataLim.x1, 4))
-        axes.locator_params(axis="x", nbins=4)
-        axes.xaxis.set_major_formatter(lambda value, _: format_bytes(value))
+        number_axis(axes, "x", "bytes")
     axes.set_xlabel("bytes sent by all peers")
     add_title(figure, "Mean over peers against communication cost")
     add_caption(
@@ -201,10 +197,11 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         keys.append(Line2D([], [], label=name, **mark))
     if shown.log_range:
         axes.set_ylim(shown.log_range)
-        log_axis(axes, "y", lambda value: f"{value:.3g}")
+        log_axis(axes, "y", "")
     else:
         highest = axes.dataLim.y1
         axes.set_ylim(0, 1.08 * highest if highest > 0 else 1.0)
+        number_axis(axes, "y")
     axes.set_ylabel("mean squared distance")
     add_title(figure, "Consensus distance")
     add_caption(
@@ -245,7 +242,7 @@ def _draw_over_rounds(axes: Axes, series: Series) -> None:
     dot = "o" if len(series.x) < 3 else ""  # single points need a marker
     axes.plot(series.x, series.y, color=GREY, marker=dot, label=series.name)
     axes.set_xlabel("round")
-    axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
+    number_axis(axes, "x", "integer")
     axes.grid(axis="y")
 
 
@@ -264,7 +261,6 @@ def _draw_final_scores(
     axes.tick_params(axis="y", length=0)
     axes.set_ylim(len(shown) - 0.4, -0.6)
     axes.margins(x=0.12)
-    axes.locator_params(axis="x", nbins=4)
     axes.grid(axis="x")
     axes.spines["left"].set_visible(False)
     axes.set_title("Final (separate scale)")

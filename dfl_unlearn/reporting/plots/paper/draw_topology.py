@@ -46,7 +46,8 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
     """Return ``(N, 2)`` peer positions in [-1, 1].
 
     Uses the graph's own positions if it has any, else a deterministic layout: a grid
-    for a grid or torus. In a circular layout, peer ``top`` is at the top.
+    for a grid or torus, and a circle with peer ``top`` at the top for a graph such as a
+    ring. In any other graph, distances follow the hops, so communities stand apart.
     """
     if topology.positions is not None:
         return _normalize_positions(topology.positions)
@@ -60,14 +61,22 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
     if columns := _grid_columns(topology):
         row, column = np.divmod(np.arange(n), columns)
         return _normalize_positions(np.stack([column, -row], axis=1).astype(np.float64))
-    degrees = np.array([d for _, d in sorted(graph.degree())])
-    dense = graph.number_of_edges() > 0.35 * n * (n - 1) / 2
-    if n < 4 or (degrees == 2).all() or (dense and n <= _SPRING):
+    if n < 4 or _is_circulant(topology):
         angle = np.pi / 2 - 2 * np.pi * (np.arange(n) - top) / n
         return np.stack([np.cos(angle), np.sin(angle)], axis=1)
     if topology not in _LAYOUTS:
         _LAYOUTS[topology] = _computed_layout(topology)
     return _LAYOUTS[topology].copy()
+
+
+def _is_circulant(topology: Topology) -> bool:
+    """Return whether the edges stay the same if every peer moves one place on."""
+    members = topology.members
+    places = np.searchsorted(members, topology.edges)
+    steps = (places[:, 1] - places[:, 0]) % len(members)
+    if not topology.directed:
+        steps = np.concatenate([steps, -steps % len(members)])
+    return len(steps) == len(members) * len(np.unique(steps))
 
 
 def _computed_layout(topology: Topology) -> NDArray[np.float64]:

@@ -28,6 +28,7 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.plots._style import STYLE, WIDTH
 from dfl_unlearn.reporting.plots.formats import DPI, FORMATS, Format
+from dfl_unlearn.reporting.plots.paper.hidden_lines import reveal_hidden_lines
 from dfl_unlearn.reporting.plots.paper.layout import (
     FittingLayout,
     clipped_or_overlapping_labels,
@@ -354,6 +355,8 @@ def filled(
     with rc_context(sheet.style), reporting_missing_glyphs() as texts:
         figure = PaperFigure(sheet)
         fill(figure)
+        for axes in figure.axes:
+            reveal_hidden_lines(axes, axes.lines)
         width, height = figure.get_size_inches()  # a plot may have set its own
         figure.set_size_inches(sheet.width or width, sheet.height or height)
         if not figure.get_suptitle():

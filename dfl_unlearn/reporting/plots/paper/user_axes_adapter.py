@@ -16,6 +16,7 @@ from matplotlib.transforms import Bbox
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.paper.figure import MARGIN, PaperFigure
+from dfl_unlearn.reporting.plots.paper.hidden_lines import reveal_hidden_lines
 from dfl_unlearn.reporting.plots.paper.layout import thin_out_labels
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import reporting_missing_glyphs
 from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
@@ -129,6 +130,7 @@ def filled_axes(
     sheet = FigureSpec(title=title, own_style=False)
     with rc_context(sheet.style), reporting_missing_glyphs() as texts:
         figure = BorrowedAxes(given, sheet)
+        users_lines = {line for axes in given for line in axes.lines}
         fill(figure)
         if not figure.used:
             raise InvalidArgumentError(
@@ -144,5 +146,6 @@ def filled_axes(
             for one in axes.findobj(Text):
                 one.set_usetex(False)  # the ticks may be older than this style
                 texts.append(one.get_text())
+            reveal_hidden_lines(axes, [x for x in axes.lines if x not in users_lines])
             thin_out_labels(axes, figure.host.dpi)
     return figure.host

@@ -1,11 +1,10 @@
 """The axes that the figures of a sweep share."""
 
 from matplotlib.axes import Axes
-from matplotlib.ticker import NullLocator
 
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
-from dfl_unlearn.reporting.plots._style import log_axis, percent_axis
+from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
     scale_length_to_font,
@@ -34,11 +33,8 @@ def mode_column(mode: str) -> dict[str, str]:
 def format_value_axis(axes: Axes, metric: str, unit: str, mode: str = "") -> None:
     """Label the vertical axis, with a mode of influence, and give its ticks a unit."""
     words = metric.removeprefix("cost-").replace("-", " ")
-    if unit == "fraction":
-        percent_axis(axes)
-    elif unit in COUNT_FORMATS:
-        axes.yaxis.set_major_formatter(lambda value, _: COUNT_FORMATS[unit](value))
-    elif unit and unit not in words:
+    number_axis(axes, "y", unit)
+    if unit not in ("fraction", *COUNT_FORMATS) and unit not in words:
         words = f"{words}, {unit}"
     lines = filter(None, (words, short_mode_words(mode)))
     axes.set_ylabel("\n".join(map(escape_without_truncating, lines)))
@@ -59,14 +55,10 @@ def set_up_horizontal_axis(axes: Axes, scale: AxisScale, width: float) -> float:
     if scale.kind == "names":
         axes.set_xlim(-0.5, len(places) - 0.5)
         return label_categories(axes, scale, width)
-    if not scale.is_stated:
-        if suits_log_axis(places):
-            log_axis(axes, "x", "{:g}".format)
-        return 0.0
-    if scale.kind == "log":
-        log_axis(axes, "x", "{:g}".format)
-    if len(places) <= MOST_TICKS:
-        axes.xaxis.set_minor_locator(NullLocator())
+    if scale.kind == "log" if scale.is_stated else suits_log_axis(places):
+        axes.set_xscale("log")
+    number_axis(axes, "x")
+    if scale.is_stated and 1 < len(places) <= MOST_TICKS:
         axes.set_xticks(places, tick_labels(scale))
     return 0.0
 
