@@ -6,7 +6,6 @@ from matplotlib.figure import Figure
 from dfl_unlearn.reporting.plots._style import log_axis, number_axis, peer_label
 from dfl_unlearn.reporting.plots.influence import (
     EVEN,
-    SHORT_NAME,
     draw_hop_distance_curves,
     label_line_ends,
 )
@@ -58,9 +57,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
     resize(figure, width, scale_length_to_font(high))
     if losses:
         first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
-        _draw_forget_loss(
-            second, losses, peer_label(view.topology.labels, losses.source)
-        )
+        _draw_forget_loss(second, losses)
     else:
         first = figure.subplots()
     _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
@@ -103,13 +100,11 @@ def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> 
     axes.set_ylabel("fraction of the correction")
 
 
-def _draw_forget_loss(axes: Axes, shown: ForgetLosses, who: str) -> None:
+def _draw_forget_loss(axes: Axes, shown: ForgetLosses) -> None:
     """Draw the loss on the forget set by hop distance and round."""
     draw_hop_distance_curves(axes, shown.curves)
     for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
-        text = escape_without_truncating(f"{name}, peer {who}")
-        if len(who) > SHORT_NAME:
-            text = f"{name}, this peer"
+        text = f"{name}, the owner"
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
     number_axis(axes, "x", "integer")

@@ -10,7 +10,12 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, log_axis, percent_axis
+from dfl_unlearn.reporting.plots._style import (
+    TWO_COLUMNS,
+    log_axis,
+    number_axis,
+    percent_axis,
+)
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -41,7 +46,7 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import GREY
-from dfl_unlearn.reporting.scales.ticks import percent
+from dfl_unlearn.reporting.scales.ticks import axis_ticks
 
 _LINEAR = 0.01  # the axis of a gap is linear below this, and logarithmic above
 _UNTOUCHED: dict[str, Any] = {"color": GREY, "linestyle": (0, (1, 1.8)), "lw": 1.4}
@@ -79,6 +84,7 @@ def draw_costs(panels: Sequence[CostPanel], figure: Figure) -> None:
         size=(width, scale_length_to_font(high)),
         margin=0.6 * columns,
         sharex=True,
+        sharey=True,
     )
     styles, keys = method_styles([*names, "retrain"]), dict[str, Line2D]()
     for k, (axes, panel) in enumerate(zip(grid, panels, strict=True)):
@@ -87,8 +93,7 @@ def draw_costs(panels: Sequence[CostPanel], figure: Figure) -> None:
             axes.set_ylabel(escape_without_truncating(panel.column.title))
         if k >= len(panels) - columns:
             axes.set_xlabel("gradients relative to retrain", fontsize=small_font_size())
-    for axes in grid:  # the shared range is only known now
-        log_axis(axes, "x", percent)
+    _set_up_axes(grid[0], panels)  # the other panels share them
     legend_below(figure, list(keys.values()))
     column = panels[0].column
     add_caption(figure, f"The {column.title} against the cost of each protocol.")
@@ -117,18 +122,21 @@ def _draw_panel(
         keys += axes.plot(points.x, points.y, zorder=3, label=label, **look)
     if math.isfinite(panel.untouched):
         keys.append(axes.axhline(panel.untouched, label="no unlearning", **_UNTOUCHED))
-    axes.set_xscale("log")
-    if panel.column.metric.endswith("gap") and panel.column.unit == "fraction":
-        top = 1.25 * panel.largest
-        axes.set_yscale("symlog", linthresh=_LINEAR, linscale=0.5)
-        ticks = (0, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1)
-        axes.set_yticks([tick for tick in ticks if tick <= top])
-        axes.set_yticks([], minor=True)
-        axes.set_ylim(0, top)
-    if panel.column.unit == "fraction":
-        percent_axis(axes)
     axes.grid(True)
     return {str(key.get_label()): key for key in keys}
+
+
+def _set_up_axes(axes: Axes, panels: Sequence[CostPanel]) -> None:
+    column = panels[0].column
+    log_axis(axes, "x", "fraction")
+    if not column.metric.endswith("gap") or column.unit != "fraction":
+        number_axis(axes, "y", column.unit)
+        return
+    top = 1.25 * max(panel.largest for panel in panels)
+    axes.set_yscale("symlog", linthresh=_LINEAR, linscale=0.5)
+    percent_axis(axes)
+    axes.set_yticks([0, *axis_ticks(_LINEAR, min(max(top, 0.02), 1), log=True, most=7)])
+    axes.set_ylim(0, top)
 
 
 def _frame_rows(panels: Sequence[CostPanel]) -> Rows:

@@ -19,7 +19,6 @@ from dfl_unlearn.reporting.plots._style import (
     number_axis,
     peer_label,
     percent_axis,
-    separate_labels,
 )
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -73,8 +72,6 @@ from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
 """Style of the reference line at the uniform share 1/N."""
-SHORT_NAME = 10
-"""The most letters of a peer's name that a label of an axis or a line has room for."""
 _MOST_COLUMNS = 600
 _ROW_LABELS = 40
 _FRONTS = ((ORANGE, "o"), (BLUE, "s"))
@@ -235,7 +232,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     _label_rows(axes, names, trace, order, labels)
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     add_title(figure, title)
-    add_caption(figure, f"{title}. {SHARE} White means that none has arrived.")
+    add_caption(figure, f"{title}. {SHARE}")
     add_caption(figure, network_note(trace, labels), whole_peer_note(view))
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
     bar.set_label(key, size=small_font_size())
@@ -297,10 +294,7 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
 
 def hops_from(labels: Sequence[str], peer: int) -> str:
     """Return the label of an axis of distances from a peer."""
-    name = peer_label(labels, peer)
-    if len(name) > SHORT_NAME:  # the title has it
-        return "hops from this peer"
-    return escape_without_truncating(f"hops from peer {name}")
+    return f"hops from peer {escape_without_truncating(peer_label(labels, peer))}"
 
 
 def _of_graph(label: str, scheduled: bool) -> str:
@@ -341,13 +335,13 @@ def label_line_ends(axes: Axes) -> None:
     low, high = scale.transform(np.array(axes.get_ylim()))
     ends = scale.transform(np.array([np.ravel(line.get_ydata())[-1] for line in lines]))
     wanted = np.nan_to_num((ends - low) / (high - low)).clip(0, 1)
-    for line, y in zip(lines, separate_labels(wanted, 0.05, 0, 1), strict=True):
+    for line, y in zip(lines, wanted, strict=True):
         axes.annotate(
             str(line.get_label()),
             (1.0, y),
             xycoords="axes fraction",
-            xytext=(5, 0),
-            textcoords="offset points",
+            xytext=(5, y),
+            textcoords=("offset points", "axes fraction"),
             va="center",
             fontsize=small_font_size(),
             label=LINE_NAME,
@@ -381,10 +375,7 @@ def _label_rows(
         axes.set_ylabel(_of_graph("peer, nearest first", trace.scheduled))
         return
     hops = trace.hops[order]
-    middles = {int(h): float(np.flatnonzero(hops == h).mean()) for h in np.unique(hops)}
-    shown: list[int] = []
-    for hop, middle in middles.items():
-        if not shown or middle - middles[shown[-1]] > 0.04 * len(order):
-            shown.append(hop)
-    axes.set_yticks([middles[h] + 0.5 for h in shown], [str(h) for h in shown])
+    distances = np.unique(hops)
+    middles = [np.flatnonzero(hops == hop).mean() + 0.5 for hop in distances]
+    axes.set_yticks(middles, list(map(str, distances)))
     axes.set_ylabel(_of_graph(hops_from(labels, trace.source), trace.scheduled))

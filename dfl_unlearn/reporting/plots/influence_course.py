@@ -60,9 +60,8 @@ def influence_course(view: ResultsView, figure: Figure) -> None:
         figure,
         f"Distance to a twin that has other samples in place of {course.what}. The "
         f"request arrives after round {course.arrival}. Lines are means over "
-        f"{averaged}, and bands their range. The legend gives the remaining influence "
-        "in the last round. The dashed line ends the logarithmic scale, and cuts off "
-        "the bands.",
+        f"{averaged}, and bands their range, as far as it fits on the axis. The legend "
+        "gives the remaining influence in the last round.",
         describe_joins(course.unasked.joined, view.topology.labels),
         *course.notes,
     )

@@ -89,7 +89,6 @@ def comparison(
     *,
     metrics: Sequence[str] | None = None,
     costs: Sequence[str] | None = None,
-    notes: bool = True,
 ) -> None:
     """Metrics, cost and guarantee of each protocol, with the reference models.
 
@@ -105,14 +104,11 @@ def comparison(
         costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
             (simulated), also by their columns' names. None is the first, or the first
             two on a wide figure.
-        notes: Whether the caption has the table's notes, and names the protocols that
-            are slower than retraining.
 
     Raises:
         MissingInputError: If there is no outcome to compare.
         InvalidArgumentError: If no column is selected.
     """
-    validate.of_type(bool, notes=notes)
     if not (tables := comparison_tables(view)):
         raise MissingInputError(
             "comparison: needs at least one outcome, got none; plot what compare or "
@@ -157,17 +153,13 @@ def comparison(
             keys.append("≥ lower bound")
             caption.append(LOWER_BOUND_CAPTION)
         pen.legend(keys)
-        if "time" not in costs and (slower := _slower_than_retraining(table.rows)):
-            caption.append(
-                f"Slower than retraining in simulated time: {', '.join(slower)}."
-            )
         caption += table.notes
     given = requested_size_and_font(figure)
     low = pen.y if given.own_style else given.height or pen.y
     if pen.y > low and (size := 0.9 * rcParams["font.size"]) >= _SMALLEST:
         pen.axes.clear()  # the user's axes cannot grow, so the text must shrink
         with rc_context({"font.size": size}):
-            comparison(view, figure, metrics=metrics, costs=costs, notes=notes)
+            comparison(view, figure, metrics=metrics, costs=costs)
         return
     low = max(low, pen.y)
     pen.axes.set(xlim=(0, pen.width), ylim=(low, 0))
@@ -175,7 +167,7 @@ def comparison(
     resize(figure, width, pen.y + 2 * MARGIN)
     add_title(figure, _title(view, tables[0]) if len(tables) == 1 else "")
     add_caption(figure, "Metrics, cost and guarantee of each protocol.")
-    add_caption(figure, *dict.fromkeys(caption if notes else ()))
+    add_caption(figure, *dict.fromkeys(caption))
     keep_rows(figure, lambda: (_frame_row(t, row) for t in tables for row in t.rows))
 
 
@@ -218,12 +210,6 @@ def _bar_columns(
             k for k, row in enumerate(rows) if is_time and row.time_is_lower_bound
         ]
         yield _BarColumn(title, values, text, lower_bounds=bounds)
-
-
-def _slower_than_retraining(rows: Sequence[Row]) -> list[str]:
-    """Return the protocols whose simulated time exceeds that of retraining."""
-    times = {row.method: row.cost.simulated_seconds for row in rows if row.cost}
-    return [name for name in times if times[name] > times.get("retrain", math.inf)]
 
 
 def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:

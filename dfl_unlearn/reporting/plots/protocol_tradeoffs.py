@@ -68,6 +68,10 @@ def methods(view: ResultsView, figure: Figure) -> None:
     looks = [method_bar(view.styles[gap.name].colour, gap.claim) for gap in test.gaps]
     _draw_retraining_gap_bars(kept, test, looks)
     _draw_retraining_gap_bars(forgotten, forget, looks)
+    if test.unit == forget.unit:
+        wider = max(kept.get_xlim(), forgotten.get_xlim(), key=max)
+        kept.set_xlim(wider)
+        forgotten.set_xlim(wider)
     _draw_costs(work, view, looks)
     kept.set_yticks(range(count), names)
     kept.set_ylim(count - 0.5, -0.5)

@@ -11,7 +11,7 @@ from matplotlib.lines import Line2D
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import method_marker, spread_key
-from dfl_unlearn.reporting.plots.paper.facets import setting_panels
+from dfl_unlearn.reporting.plots.paper.facets import setting_panels, share_axis
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
     add_height,
@@ -84,6 +84,8 @@ def draw_recovery(
         size=(width, scale_length_to_font(high)),
         subtitles=[name.replace(" ", "\n", 1) for name in names[:each] if tight],
     )
+    for k in range(each):  # a metric has one scale in all settings
+        share_axis(panels[k::each], "y")
     keys: dict[str, Line2D] = {}
     for k, (axes, panel) in enumerate(zip(panels, shown, strict=True)):
         if not panel.lines:
@@ -94,9 +96,6 @@ def draw_recovery(
             axes.set_xlabel("round" if tight else "recovery round")
         if not tight and (each > 1 or k % columns == 0):
             axes.set_ylabel(names[k].replace("-class ", "-class\n"))
-    for k, axes in enumerate(panels[each:]):  # a metric has one scale in all settings
-        axes.sharey(panels[k % each])
-        axes.autoscale()
     add_height(figure, scale_length_to_font(0.2))
     seeds = [line.seeds for panel in shown for line in panel.lines]
     spread = [spread_key(seeds)] if max(seeds) > 1 else []

@@ -1,4 +1,4 @@
-"""Which curves lie hidden below others, and so have to be drawn wider."""
+"""Which curves lie hidden below others."""
 
 from collections.abc import Sequence
 
@@ -16,8 +16,6 @@ def covering_curves(
     curves: Sequence[Floats], *, joined: bool = True
 ) -> list[list[int]]:
     """Return for each curve the later ones that hide it, or [] if it can be seen.
-
-    A hidden curve shows again if it is drawn wider than those above it.
 
     Args:
         curves: Finite points ``(K, 2)`` with K > 0, in fractions of the panel's width

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 
-_COUNTS = ("bytes", "gradients", "messages")
+COUNTS = ("bytes", "gradients", "messages")
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _ROUND = (1, 2, 5)
 _SLACK = 1e-9  # keeps a tick at the very end of an axis despite rounding
@@ -47,7 +47,7 @@ def axis_ticks(
 
 def tick_labels(values: Sequence[float], unit: str = "") -> list[str]:
     """Write round values in full, and evenly spaced ones with equally many decimals."""
-    if unit in _COUNTS:
+    if unit in COUNTS:
         return [_with_prefix(value, "B" if unit == "bytes" else "") for value in values]
     factor, sign = (100, " %") if unit == "fraction" else (1, "")
     texts = [f"{factor * value + 0:,.12g}" for value in values]

@@ -163,6 +163,7 @@ def test_a_network_without_influence_is_white(ring, tmp_path):
         ({"seconds": 0}, InvalidArgumentError, r"seconds: .*24 frames need 0\.02"),
         ({"seconds": float("nan")}, InvalidArgumentError, "seconds: .*got nan"),
         ({"seconds": 4000}, InvalidArgumentError, "seconds: .*<= 3600"),
+        ({"seconds": 3000, "frames": 2}, InvalidArgumentError, "seconds: .*655 s"),
         ({"title": 3}, InvalidTypeError, "title: must be a str"),
         ({"rounds": 3}, InvalidTypeError, "rounds: must be a list or tuple"),
         ({"rounds": []}, InvalidArgumentError, r"rounds: must be 2\.\.500"),

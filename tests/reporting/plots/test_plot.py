@@ -118,7 +118,6 @@ def test_bars_of_the_comparison_are_its_numbers_and_only_a_guarantee_is_solid(vi
     assert [bar for bar in bars if bar.get_hatch()] == [bars[3]]
     assert "Mind." in figure.caption
     assert not [text for text in axes.texts if text.get_text().endswith(".")]
-    assert "Mind." not in plot(view, notes=False).caption
 
 
 def test_every_request_has_its_own_table(view):

@@ -53,6 +53,36 @@ def test_other_graphs_are_no_grid_and_keep_their_edges(name):
     np.testing.assert_array_equal(edge_segments(network, places), places[network.edges])
 
 
+def two_communities(seed):
+    graph = nx.planted_partition_graph(2, 10, 0.9, 0.05, seed=seed)
+    return nx.compose(graph, nx.path_graph([0, 10])), 10
+
+
+@pytest.mark.parametrize(
+    ("graph", "size"),
+    [
+        (nx.barbell_graph(6, 1), 6),
+        (nx.barbell_graph(4, 0), 4),
+        (nx.barbell_graph(55, 0), 55),
+        *map(two_communities, range(3)),
+    ],
+)
+def test_communities_are_drawn_apart_whatever_their_numbers(graph, size):
+    order = np.random.default_rng(0).permutation(len(graph))
+    shuffled = nx.empty_graph(len(graph))
+    shuffled.add_edges_from(order[np.array(graph.edges)].tolist())
+    places = node_positions(Topology.from_graph(shuffled), 0)[order]
+    one, other = places[:size], places[-size:]
+    across = other.mean(axis=0) - one.mean(axis=0)
+    assert (one @ across).max() < (other @ across).min()
+
+
+@pytest.mark.parametrize("name", ["ring", "complete", "exponential"])
+def test_a_graph_that_looks_the_same_from_every_peer_is_a_circle(name):
+    places = node_positions(load_topology(name, n=11), 0)
+    np.testing.assert_allclose(np.hypot(*places.T), 1)
+
+
 @pytest.mark.long
 def test_topologies_share_their_rounds_and_colour_scale():
     traces = {"ring": trace("ring", n=16), "torus": trace("torus", n=9, rounds=10)}

@@ -279,7 +279,7 @@ def draw_coloured_topology(
     dot = min(dot, float(usual))
     sizes = np.minimum(room, max(dot, 3)).clip(min=smallest)
     dot = float(sizes.max())
-    thin = float(np.clip(7 * dot / max(edge_count(network), 1), 0.2, 1.0))
+    thin = float(np.clip(7 * dot / max(edge_count(network), 1), 0.3, 1.0))
     lines = LineCollection(list(segments), colors="#aab1bb", linewidths=thin)
     axes.add_collection(lines).set_zorder(1)
     x, y = places.T
@@ -352,7 +352,7 @@ def _place_names(
     ways = np.stack([np.sin(turn), -np.cos(turn)], axis=1)  # first below the node
     nodes, centres, reaches = KDTree(at), np.empty((0, 2)), np.empty((0, 2))
     for i, given in names.items():
-        name = wrap_label(given, scale_length_to_font(0.9))
+        name = wrap_label(given, scale_length_to_font(1.1))
         reach = np.array(_text_box(at[i], name, small_font_size()).size) / 2
         far = np.array(_LEADERS if i in marked else _LEADERS[:1])[:, None, None]
         outward = ways * (sizes[i] / 2 + 2 + far) + (2 * ways).clip(-1, 1) * reach

@@ -68,3 +68,10 @@ def setting_panels(
     titles += text_height(subtitles)
     resize(figure, size[0], rows * size[1] + titles)
     return panels
+
+
+def share_axis(panels: Sequence[Axes], which: str) -> None:
+    """Give panels the x or y axis of the first, unless the user has shared theirs."""
+    for axes in panels[1:]:
+        if len(getattr(axes, f"get_shared_{which}_axes")().get_siblings(axes)) == 1:
+            getattr(axes, f"share{which}")(panels[0])

@@ -6,7 +6,7 @@ Plot functions may receive any figure, so they use the functions below for acces
 
 import io
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,12 +14,10 @@ import numpy as np
 from matplotlib import rc_context, rcParams
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
-from matplotlib.axis import Axis
 from matplotlib.backend_bases import RendererBase
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
-from matplotlib.text import Text
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
@@ -31,6 +29,7 @@ from dfl_unlearn.reporting.plots.formats import DPI, FORMATS, Format
 from dfl_unlearn.reporting.plots.paper.hidden_lines import reveal_hidden_lines
 from dfl_unlearn.reporting.plots.paper.layout import (
     FittingLayout,
+    all_texts,
     clipped_or_overlapping_labels,
     frozen_layout,
 )
@@ -361,18 +360,8 @@ def filled(
         figure.set_size_inches(sheet.width or width, sheet.height or height)
         if not figure.get_suptitle():
             add_title(figure, "")
-        texts += _shown_texts(figure)
+        texts += (text.get_text() for text in all_texts(figure))
     return figure
-
-
-def _shown_texts(artist: Artist) -> Iterator[str]:
-    """Yield an artist's texts; unlike ``findobj``, create no ticks on hidden axes."""
-    if isinstance(artist, Text):
-        yield artist.get_text()
-    hidden = isinstance(artist, Axes) and not artist.axison
-    for child in artist.get_children():
-        if not (hidden and isinstance(child, Axis)):
-            yield from _shown_texts(child)
 
 
 def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:

@@ -1,40 +1,55 @@
-"""Keeping equal curves visible, by drawing the lower one wider."""
+"""Keeping equal curves visible, with stripes and with markers of unequal size."""
 
 from collections.abc import Sequence
 
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
 from matplotlib.lines import Line2D
 
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.overlap import covering_curves
 
-_RIM = 1.8  # points by which a line is wider than those that hide it
+_STRIPE = 4.0  # points
+_RIM = 3.6  # points by which a marker is larger than those that hide it
 
 
 def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
-    """Widen the lines, and enlarge the lone markers, that others of them hide."""
+    """Make those of a panel's lines and markers visible that others of them hide."""
     if not axes.axison:  # such as a table or a network
         return
     axes.autoscale_view()
     points = {
         line: _points(axes, line) for line in sorted(lines, key=Line2D.get_zorder)
     }
-    points = {line: own for line, own in points.items() if len(own)}
     joined = [x for x in points if x.get_linestyle() != "None" and len(points[x]) > 1]
+    _add_stripes(axes, joined, covering_curves([points[line] for line in joined]))
     marked = [
-        x for x in points if x not in joined and x.get_marker() not in ("None", "")
+        line
+        for line in points
+        if line.get_marker() not in ("None", "") and len(points[line])
+        if line.get_markevery() is None  # otherwise the plot staggers them
     ]
-    covering = covering_curves([points[line] for line in joined])
-    for line, above in reversed([*zip(joined, covering, strict=True)]):
-        # A line of the same colour shows the same result in another style.
-        others = [joined[k] for k in above if joined[k].get_color() != line.get_color()]
-        widths = (other.get_linewidth() + _RIM for other in others)
-        line.set_linewidth(max([line.get_linewidth(), *widths]))
     covering = covering_curves([points[line] for line in marked], joined=False)
-    for line, above in reversed([*zip(marked, covering, strict=True)]):
-        sizes = (marked[k].get_markersize() + 2 * _RIM for k in above)
-        line.set_markersize(max([line.get_markersize(), *sizes]))
+    for k in reversed(range(len(marked))):
+        sizes = (marked[above].get_markersize() + _RIM for above in covering[k])
+        marked[k].set_markersize(max([marked[k].get_markersize(), *sizes]))
+
+
+def _add_stripes(axes: Axes, lines: list[Line2D], covering: list[list[int]]) -> None:
+    """Repeat each hidden line as dashes on top, so that equal lines take turns."""
+    for line, above in zip(lines, covering, strict=True):
+        colours = {to_hex(lines[k].get_color()) for k in above}
+        # A line of the same colour shows the same result in another style.
+        if not above or to_hex(line.get_color()) in colours:
+            continue
+        turns = 1 + max(map(len, covering))
+        dash = _STRIPE / line.get_linewidth()  # dashes are given in line widths
+        stripes = Line2D(*line.get_data())
+        stripes.update_from(line)
+        stripes.set(marker="", label="_stripes", zorder=lines[above[-1]].get_zorder())
+        stripes.set_linestyle((len(above) * dash, (dash, (turns - 1) * dash)))
+        axes.add_artist(stripes)
 
 
 def _points(axes: Axes, line: Line2D) -> Floats:

@@ -17,7 +17,7 @@ from dfl_unlearn.reporting.plots._style import separate_labels
 from dfl_unlearn.reporting.plots.paper.text_wrapping import text_height, wrap_to_width
 
 LINE_NAME = "line name"
-"""Label that marks right-edge annotations which must not overlap."""
+"""Label that marks annotations along a panel's edge, which must not overlap."""
 _PASSES = 3
 _EDGE = 0.03  # inches
 
@@ -63,7 +63,7 @@ def clipped_or_overlapping_labels(figure: Figure) -> list[str]:
     """Return the horizontal and vertical labels that are clipped or overlap."""
     texts = [
         text
-        for text in _all_texts(figure)
+        for text in all_texts(figure)
         if text.get_visible()
         and text.get_text().strip()
         and not text.get_rotation() % 90
@@ -77,7 +77,8 @@ def clipped_or_overlapping_labels(figure: Figure) -> list[str]:
     ]
 
 
-def _all_texts(figure: Figure) -> Iterator[Text]:
+def all_texts(figure: Figure) -> Iterator[Text]:
+    """Yield a figure's texts; unlike ``findobj``, create no ticks on hidden axes."""
     yield from figure.texts
     for legend in (*figure.legends, *(axes.get_legend() for axes in figure.axes)):
         yield from legend.get_texts() if legend else ()
@@ -117,13 +118,14 @@ def _separate_line_labels(axes: Axes, dpi: float) -> None:
         for text in axes.texts
         if isinstance(text, Annotation) and text.get_label() == LINE_NAME
     ]
-    if names:
-        line = (
-            text_height([""], float(names[0].get_fontsize())) * dpi / axes.bbox.height
-        )
-        wanted = np.array([name.xy[1] for name in names])
-        for name, y in zip(names, separate_labels(wanted, line, 0, 1), strict=True):
-            name.xy = (1.0, y)
+    if not names:
+        return
+    along = 0 if names[0].get_rotation() else 1  # the upper or the right edge
+    height = text_height([""], float(names[0].get_fontsize())) * dpi
+    wanted = np.array([name.xy[along] for name in names])
+    places = separate_labels(wanted, height / axes.bbox.size[along], 0, 1)
+    for name, place in zip(names, places, strict=True):
+        (name.set_y if along else name.set_x)(place)
 
 
 def _visible_tick_labels(axis: Axis) -> dict[float, Text]:

@@ -15,6 +15,7 @@ from matplotlib.transforms import Bbox
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots.paper.facets import share_axis
 from dfl_unlearn.reporting.plots.paper.figure import MARGIN, PaperFigure
 from dfl_unlearn.reporting.plots.paper.hidden_lines import reveal_hidden_lines
 from dfl_unlearn.reporting.plots.paper.layout import thin_out_labels
@@ -52,7 +53,7 @@ class BorrowedAxes(PaperFigure):
                 f"{len(self.given)}; give as many, or select panels with where=, "
                 "metrics= or rounds="
             )
-        shared = [name for name in ("sharex", "sharey") if grid.pop(name, False)]
+        shared = [which for which in "xy" if grid.pop(f"share{which}", False)]
         if len(self.given) < count:
             cell, box = first.get_subplotspec(), first.get_position()
             if cell is None:
@@ -64,17 +65,8 @@ class BorrowedAxes(PaperFigure):
             first.set_subplotspec(cells[0])
             more = (first.figure.add_subplot(cells[k]) for k in range(1, count))
             self.used = [first, *more]
-        for axes in self.used[1:]:
-            if (
-                "sharex" in shared
-                and len(axes.get_shared_x_axes().get_siblings(axes)) < 2
-            ):
-                axes.sharex(first)
-            if (
-                "sharey" in shared
-                and len(axes.get_shared_y_axes().get_siblings(axes)) < 2
-            ):
-                axes.sharey(first)
+        for which in shared:
+            share_axis(self.used, which)
         return self.used
 
     def subplots(

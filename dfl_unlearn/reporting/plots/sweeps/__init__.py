@@ -30,29 +30,28 @@ from dfl_unlearn.reporting.plots.sweeps.method_comparison import (
     sweep_comparison,
     sweep_recovery,
 )
-from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
+from dfl_unlearn.reporting.plots.sweeps.metric_curves import (
+    axis_lines,
+    heat,
+    utility_metrics,
+    varying_axes,
+)
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
+from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY as UTILITY
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    axis_or_dimension,
-    short_names,
-    with_full_names,
+    axis_or_dimension as axis_or_dimension,
 )
-from dfl_unlearn.reporting.results.sweep_cases import shown
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    short_names as short_names,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    with_full_names as with_full_names,
+)
+from dfl_unlearn.reporting.results.sweep_cases import shown as shown
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
-__all__ = [
-    "axis_lines",
-    "draw_sweep",
-    "front_against_gap",
-    "heat",
-    "privacy_utility",
-    "save_sweep_figures",
-]
-
 _LOG = logging.getLogger(__name__)
-_ARRIVAL_ROUND = "forget.0.round"
 
 
 def save_sweep_figures(
@@ -96,7 +95,7 @@ def default_sweep_plot(view: SweepView) -> str:
     """Return the plot that suits a sweep's requests and axes."""
     if any(case.is_stream for case in view.cases):
         return "requests"
-    varied = _varying_axes(view)
+    varied = varying_axes(view)
     return (
         "lines" if varied and not any(map(chooses_protocol, varied)) else "comparison"
     )
@@ -104,7 +103,7 @@ def default_sweep_plot(view: SweepView) -> str:
 
 def sweep_plot_by_name(view: SweepView, name: str) -> Callable[..., None]:
     """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
-    known: dict[str, Callable[..., None]] = {"lines": _plot_lines, "heat": _plot_heat}
+    known: dict[str, Callable[..., None]] = {"lines": axis_lines, "heat": heat}
     known.update(_candidate_plots(view))
     known["gap-cost"] = sweep_gap_against_cost
     if name not in known:
@@ -115,73 +114,6 @@ def sweep_plot_by_name(view: SweepView, name: str) -> Callable[..., None]:
     return known[name]
 
 
-def _plot_lines(
-    view: SweepView,
-    figure: Figure,
-    *,
-    metric: str | None = None,
-    axis: str | None = None,
-    where: Mapping[str, Any] | None = None,
-    overlay: str | None = None,
-    bands: bool = False,
-) -> None:
-    fixed = with_full_names(view, where)
-    if axis is None:
-        taken = axis_or_dimension(view, overlay) if isinstance(overlay, str) else None
-        free = _free_axes(view, fixed)
-        axis = next((one for one in free if one != taken), taken)
-        varied = [one for one in view.dimensions if one.axis == axis]
-        if len(varied) == 1 and varied[0].path == _ARRIVAL_ROUND:
-            axis = varied[0].name  # the requests differ only in this number
-    (along,) = _full_names(view, [axis] if axis else [], 1)
-    metric = metric or (_utility_metrics(view) or UTILITY)[0]
-    axis_lines(view, figure, metric, along, fixed, overlay=overlay, bands=bands)
-
-
-def _plot_heat(
-    view: SweepView,
-    figure: Figure,
-    *,
-    metric: str | None = None,
-    axes: Sequence[str] | None = None,
-    where: Mapping[str, Any] | None = None,
-) -> None:
-    fixed = with_full_names(view, where)
-    across, up = _full_names(
-        view, _free_axes(view, fixed)[:2] if axes is None else axes, 2
-    )
-    metric = metric or (_utility_metrics(view) or UTILITY)[0]
-    heat(view, figure, metric, (across, up), fixed)
-
-
-def _free_axes(view: SweepView, where: Mapping[str, Any]) -> list[str]:
-    """Return the axes that a filter leaves several values; protocols come last."""
-    varied = _varying_axes(view)
-    free = (axis for axis in varied if isinstance(where.get(axis, []), list | tuple))
-    return sorted(free, key=chooses_protocol)
-
-
-def _full_names(view: SweepView, axes: Sequence[str], count: int) -> list[str]:
-    if not isinstance(axes, list | tuple) or len(axes) != count:
-        raise InvalidArgumentError(
-            f"axes: must be {count} of the sweep's axes, got "
-            f"{validate.safe_repr(axes)}; it varies "
-            f"{short_names(view, _varying_axes(view)) or 'nothing'}"
-        )
-    protocols = next(filter(chooses_protocol, view.axes), "protocol")
-    return [protocols if x == "protocol" else axis_or_dimension(view, x) for x in axes]
-
-
-def _varying_axes(view: SweepView) -> list[str]:
-    points = [case.point for case in view.cases if case.status == "done"]
-    return [x for x in view.axes if len({shown(point[x]) for point in points}) > 1]
-
-
-def _utility_metrics(view: SweepView) -> list[str]:
-    measured = {x for result in view.point_results for _, x in result.measured}
-    return [metric for metric in UTILITY if metric in measured]
-
-
 def _candidate_plots(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
     """Yield the name and function of every candidate figure for a sweep."""
     yield "privacy-utility", privacy_utility
@@ -189,8 +121,8 @@ def _candidate_plots(view: SweepView) -> Iterator[tuple[str, Callable[..., None]
     yield "comparison", sweep_comparison
     yield "recovery", sweep_recovery
     yield "requests", sweep_requests
-    varied = [axis for axis in _varying_axes(view) if not chooses_protocol(axis)]
-    for metric in _utility_metrics(view):
+    varied = [axis for axis in varying_axes(view) if not chooses_protocol(axis)]
+    for metric in utility_metrics(view):
         for axis in varied:
             name = f"{metric}-by-{_axis_slug(axis)}"
             yield name, partial(axis_lines, metric=metric, axis=axis)

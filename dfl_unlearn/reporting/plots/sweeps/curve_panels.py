@@ -4,6 +4,7 @@ A curve has its protocol's colour. Where the values of an axis share a panel, ea
 has a marker and dashes, and also a colour if no protocol is shown.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -36,11 +37,13 @@ from dfl_unlearn.reporting.plots.paper.figure import (
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
     scale_length_to_font,
+    text_height,
 )
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_value_axis,
     mode_column,
+    name_graphs,
     set_up_horizontal_axis,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
@@ -59,8 +62,13 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import column_name
+from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
+    graph_names,
+)
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
+from dfl_unlearn.reporting.scales.ticks import share_limits
 
 _OVERLAID = (
     ("circle", "-"),
@@ -137,6 +145,12 @@ def draw_curve_panels(
     axes.autoscale_view()
     to_data = (axes.transScale + axes.transLimits).inverted()
     axes.set_xlim(right=to_data.transform((1 / (1 - painter.margin), 0.5))[0])
+    above = [0.0]
+    for axes, (_, own) in zip(grid, panels, strict=True) if scale.axis == GAP else ():
+        names = graph_names(sweep, own.values())
+        if 0 < len(names) * text_height([""]) <= room:
+            above.append(name_graphs(axes, names))
+    add_height(figure, math.ceil(count / columns) * max(above))
     add_height(figure, below + scale_length_to_font(0.2))
     seeds = (value.count for curve in curves for value in curve.values)
     keys = [*painter.value_keys.values(), *painter.keys.values(), spread_key(seeds)]
@@ -206,11 +220,18 @@ class _Painter:
         style, look = self._look(curve, value, dashes if is_joined else "")
         if is_joined:
             axes.plot(x, mean, zorder=2, **look)
+        low, high = _spread_ends(curve, mean, spread)
         if is_joined and self.bands:
-            low, high = mean - spread, mean + spread
             axes.fill_between(x, low, high, color=style.colour, alpha=0.15, lw=0)
         elif spread.any():
-            axes.errorbar(x, mean, spread, fmt="none", ecolor=style.colour, lw=0.8)
+            axes.errorbar(
+                x,
+                mean,
+                [mean - low, high - mean],
+                fmt="none",
+                ecolor=style.colour,
+                lw=0.8,
+            )
         for claim in dict.fromkeys(curve.claims):
             at = np.array([one == claim for one in curve.claims])
             axes.plot(x[at], mean[at], ls="", zorder=3, **method_marker(style, claim))
@@ -222,7 +243,7 @@ class _Painter:
         across = axes.get_yaxis_transform()
         for result in dict.fromkeys(curve.values):
             axes.axhline(result.mean, xmax=at, markevery=[1], zorder=2.5, **look)
-            low, high = (result.mean + side * (result.spread or 0) for side in (-1, 1))
+            low, high = _spread_ends(curve, result.mean, result.spread or 0)
             if self.bands:
                 axes.axhspan(low, high, color=style.colour, alpha=0.1, lw=0)
             else:
@@ -308,6 +329,15 @@ class _Painter:
             label += f" ({claim}{caveat})"
         label += curve.privacy_remark * self.scale.is_epsilon
         return label + self.sweep.bound_remark(metric, (x.group for x in curve.lines))
+
+
+def _spread_ends(curve: SweepCurve, mean: Any, spread: Any) -> tuple[Any, Any]:
+    """Return the ends of error bars, which for a share stay within its range."""
+    low, high = mean - spread, mean + spread
+    if curve.lines[0].unit != "fraction":
+        return low, high
+    least, greatest = share_limits(np.min(mean), np.max(mean))
+    return np.clip(low, least, mean), np.clip(high, mean, greatest)
 
 
 def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:

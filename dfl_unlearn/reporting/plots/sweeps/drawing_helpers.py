@@ -1,28 +1,29 @@
 """The axes that the figures of a sweep share."""
 
+from collections.abc import Mapping
+
 from matplotlib.axes import Axes
 
-from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.plots._style import number_axis
+from dfl_unlearn.reporting.plots.paper.layout import LINE_NAME
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
     scale_length_to_font,
+    small_font_size,
     text_height,
     text_width,
     wrap_to_width,
 )
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS, AxisScale
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.influence_notes import short_mode_words
+from dfl_unlearn.reporting.scales.colours import GREY, PALE
+from dfl_unlearn.reporting.scales.ticks import COUNTS
 
-COUNT_FORMATS = {
-    "bytes": format_bytes,
-    "gradients": format_count,
-    "messages": format_count,
-}
-"""How to write the values of a unit that reaches millions."""
+_LEADER = 9  # points from a panel to the names above it
 
 
 def mode_column(mode: str) -> dict[str, str]:
@@ -33,8 +34,8 @@ def mode_column(mode: str) -> dict[str, str]:
 def format_value_axis(axes: Axes, metric: str, unit: str, mode: str = "") -> None:
     """Label the vertical axis, with a mode of influence, and give its ticks a unit."""
     words = metric.removeprefix("cost-").replace("-", " ")
-    number_axis(axes, "y", unit)
-    if unit not in ("fraction", *COUNT_FORMATS) and unit not in words:
+    number_axis(axes, "y", Column.of(metric, unit).unit)
+    if unit not in ("fraction", *COUNTS) and unit not in words:
         words = f"{words}, {unit}"
     lines = filter(None, (words, short_mode_words(mode)))
     axes.set_ylabel("\n".join(map(escape_without_truncating, lines)))
@@ -82,3 +83,30 @@ def label_categories(axes: Axes, scale: AxisScale, width: float) -> float:
     texts = next((some for some in broken if text_height(some, size) <= slot), texts)
     axes.set_xticks(range(len(texts)), texts, rotation=90, multialignment="right")
     return max(text_width(text, size) for text in texts)
+
+
+def name_graphs(axes: Axes, names: Mapping[float, str]) -> float:
+    """Write the graphs' names above their spectral gaps; return their height."""
+    to_fraction = axes.transScale + axes.transLimits
+    texts = [escape_without_truncating(name) for name in names.values()]
+    for gap, text in zip(names, texts, strict=True):
+        x = to_fraction.transform((gap, 1))[0]
+        axes.axvline(gap, color=PALE, linewidth=0.8, zorder=0)
+        name = axes.annotate(
+            text,
+            (x, 1),
+            (x, _LEADER),
+            xycoords="axes fraction",
+            textcoords=("axes fraction", "offset points"),
+            arrowprops={
+                "arrowstyle": "-",
+                "color": GREY,
+                "lw": 0.5,
+                "relpos": (0.5, 0),
+            },
+        )
+        name.set(rotation=90, ha="center", size=small_font_size(), label=LINE_NAME)
+    height = max(map(text_width, texts)) + _LEADER / 72
+    title = axes.get_title("left")
+    axes.set_title(title, size=small_font_size(), weight="normal", pad=72 * height + 4)
+    return height

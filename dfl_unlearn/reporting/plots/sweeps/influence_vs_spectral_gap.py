@@ -7,7 +7,7 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import COLUMN, SHAPES, TWO_COLUMNS, log_axis
+from dfl_unlearn.reporting.plots._style import COLUMN, SHAPES, TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import spread_key
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -93,18 +93,20 @@ def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -
         look["markersize"] = size - 2 * (fill == "full")
         return look | {"mew": 0.8, "fillstyle": fill}
 
-    grid = panel_grid(figure, len(panels), len(panels) // down)
+    grid = panel_grid(figure, len(panels), len(panels) // down, sharex=True)
     for axes, panel in zip(grid, panels, strict=True):
         for point in panel.points:
             x, y = point.gap, point.value
             look = mark(point.family, point.peers, point.setting)
             axes.errorbar(x.mean, y.mean, y.spread, x.spread, elinewidth=0.7, **look)
         if suits_log_axis([point.gap.mean for point in points]):
-            log_axis(axes, "x", "{:g}".format)
+            axes.set_xscale("log")
+        number_axis(axes, "x")
         if suits_log_axis([point.value.mean for point in panel.points]):
-            log_axis(axes, "y", "{:g}".format)
+            axes.set_yscale("log")
         else:  # from 0, so that a negligible difference looks negligible
             axes.set_ylim(0, 1.08 * axes.dataLim.y1 or 1)
+        axes.tick_params(labelbottom=True)
         axes.set_xlabel("spectral gap (larger mixes faster)")
         format_value_axis(axes, _AXES[panel.unit], "", joined_modes(panel.modes))
         if panel.left_out:

@@ -11,15 +11,14 @@ from matplotlib.lines import Line2D
 from matplotlib.markers import CARETRIGHTBASE
 
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, log_axis
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import (
     guarantee_keys,
     method_marker,
     spread_key,
 )
-from dfl_unlearn.reporting.plots.paper.facets import setting_panels
+from dfl_unlearn.reporting.plots.paper.facets import setting_panels, share_axis
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     add_caption,
@@ -126,6 +125,8 @@ def sweep_comparison(
         margin=left,
     )
     add_height(figure, 0 if stacked else below)
+    for k, column in enumerate(shown):
+        _share_axis(panels[k::each], blocks, column)
     styles, keys = table.styles, dict[str, Line2D]()
     for k, axes in enumerate(panels):
         if k % each >= len(shown):
@@ -180,10 +181,24 @@ def _select_columns(
 
 
 def _axis_label(column: Column, mode: str) -> str:
-    unit = " (%)" if column.unit == "fraction" else ""
-    unit += " (simulated s)" * (column.metric == TIME)
+    unit = " (simulated s)" * (column.metric == TIME)
     traced = f", {short_mode_words(mode)}" * (column.metric in INFLUENCE_METRICS)
     return escape_without_truncating(column.title + unit + traced)
+
+
+def _share_axis(
+    panels: Sequence[Axes], blocks: Sequence[Block], column: Column
+) -> None:
+    """Give a metric one scale in all settings."""
+    means = [_mean(row, column) for block in blocks for row in block.rows]
+    if column.metric.startswith("cost-") and suits_log_axis(
+        [x for x in means if x > 0]
+    ):
+        panels[0].set_xscale("log")
+    number_axis(panels[0], "x", column.unit)
+    if not any(map(math.isfinite, means)):
+        panels[0].set_xticks([])
+    share_axis(panels, "x")
 
 
 def _draw_panel(
@@ -194,11 +209,7 @@ def _draw_panel(
     styles: dict[str, MethodStyle],
 ) -> dict[str, Line2D]:
     """Draw one metric of one setting, and return its reference lines."""
-    values = [v for row in block.rows if math.isfinite(v := _mean(row, column))]
-    if not values:
-        axes.set_xticks([])
-    cost = column.metric.startswith("cost-")
-    log = cost and suits_log_axis([value for value in values if value > 0])
+    cost, log = column.metric.startswith("cost-"), axes.get_xscale() == "log"
     keys: dict[str, Line2D] = {}
     for row in block.rows:
         mean = _mean(row, column)
@@ -225,17 +236,6 @@ def _draw_panel(
             bound: Any = {"marker": CARETRIGHTBASE, "ms": 8, "color": GREY, "ls": ""}
             (keys["bound"],) = axes.plot(mean, y, label="lower bound", **bound)
     axes.margins(x=0.12)
-    count = format_bytes if column.unit == "bytes" else format_count
-    if log:
-        log_axis(axes, "x", count)
-    elif values:
-        axes.locator_params(axis="x", nbins=3, steps=[1, 2, 5, 10])
-        if cost:
-            axes.xaxis.set_major_formatter(lambda value, _: count(value))
-        elif column.unit == "fraction":
-            axes.xaxis.set_major_formatter(
-                lambda value, _: f"{100 * value:.4g}" if value < 1 + 1e-9 else ""
-            )
     axes.grid(axis="y", linewidth=0.5)
     axes.spines["left"].set_visible(False)
     return keys

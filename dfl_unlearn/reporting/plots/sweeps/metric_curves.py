@@ -6,10 +6,12 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.image import AxesImage
 
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_caption,
@@ -29,19 +31,26 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
-    COUNT_FORMATS,
     format_value_axis,
     label_categories,
     mode_column,
     tick_labels,
 )
-from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
+from dfl_unlearn.reporting.results import sweep_cases
+from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SummaryLine, SweepLines
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+    UTILITY,
+    SummaryLine,
+    SweepLines,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     column_name,
+    axis_or_dimension,
     overlay_column,
     short_names,
+    with_full_names,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     HeatGrids,
@@ -54,15 +63,18 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
 )
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.sweep_view import SweepView
-from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK, is_dark
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
+
+_ARRIVAL_ROUND = "forget.0.round"
+_ONE_MAP = 4.8  # inches
 
 
 def axis_lines(
     view: SweepView,
     figure: Figure,
-    metric: str,
-    axis: str,
+    metric: str | None = None,
+    axis: str | None = None,
     where: Mapping[str, Any] | None = None,
     *,
     overlay: str | None = None,
@@ -81,6 +93,10 @@ def axis_lines(
             six values, or ``bands`` are asked for along names.
         MissingInputError: If it has no value of the metric.
     """
+    where = with_full_names(view, where)
+    axis = axis or _default_axis(view, where, overlay)
+    (axis,) = _full_names(view, [axis] if axis else [], 1)
+    metric = metric or (utility_metrics(view) or UTILITY)[0]
     sweep = SweepLines(view, where, [axis, overlay_column(view, overlay)])
     if overlay is not None:
         overlay = overlay_along(sweep, overlay, axis)
@@ -125,8 +141,8 @@ def _lacks_a_seed(sweep: SweepLines, line: SummaryLine) -> bool:
 def heat(
     view: SweepView,
     figure: Figure,
-    metric: str,
-    axes: tuple[str, str],
+    metric: str | None = None,
+    axes: Sequence[str] | None = None,
     where: Mapping[str, Any] | None = None,
 ) -> None:
     """Draw a heat map of a metric over two axes, with a panel or row per protocol.
@@ -137,7 +153,10 @@ def heat(
         InvalidArgumentError: If an axis is unknown, or a cell has several values.
         MissingInputError: If the sweep has no value of the metric.
     """
-    across, up = axes
+    where = with_full_names(view, where)
+    across, up = _full_names(view, axes or _free_axes(view, where)[:2], 2)
+    axes = across, up
+    metric = metric or (utility_metrics(view) or UTILITY)[0]
     if across == up:
         raise InvalidArgumentError(
             f"axes: must be two different axes, got {short_names(view, [across])!r} "
@@ -155,7 +174,7 @@ def heat(
         by_row = np.hstack(list(shown.claims.values()))
         labels = list(map(_with_claims, labels, by_row))
     width, narrow = width_and_panel_stacking(
-        figure, COLUMN if len(cells) == 1 else TWO_COLUMNS
+        figure, _ONE_MAP if len(cells) == 1 else TWO_COLUMNS
     )
     if narrow:
         columns = 2 if len(cells) > 3 and len(shown.across.values) <= 3 else 1
@@ -175,10 +194,12 @@ def heat(
     )
     panels = panel_grid(figure, len(cells), columns, sharex=True, sharey=True)
     low, high = float(np.nanmin(cells)), float(np.nanmax(cells))
+    if low == high:  # a share's scale stays within its range
+        low, high = sorted((0, low or 1))
     for panel, title, grid in zip(panels, titles, cells, strict=True):
         image = panel.imshow(grid, origin="lower", aspect="auto", cmap=INFLUENCE)
-        image.set_clim(low, high if high > low else low + 1)
-        _annotate_cells(panel, grid, low, high, shown.unit, wide)
+        image.set_clim(low, high)
+        _annotate_cells(panel, image, Column.of(metric, shown.unit), wide)
         panel.set_title(title, fontsize=small_font_size(), fontweight="normal")
         panel.set_yticks(range(len(names)), names)
         below = label_categories(panel, shown.across, wide)
@@ -224,25 +245,60 @@ def _with_claims(name: str, claims: Any) -> str:
 
 
 def _annotate_cells(
-    panel: Axes, grid: Any, low: float, high: float, unit: str, width: float
+    panel: Axes, image: AxesImage, column: Column, width: float
 ) -> None:
-    """Write each value into its cell if the panel is wide enough."""
-    if unit == "fraction":
-        texts = np.char.mod("%.1f", 100 * grid)
-    else:
-        texts = np.vectorize(COUNT_FORMATS.get(unit, "{:.3g}".format))(grid)
-    cell = width / grid.shape[1] - 0.03
-    if grid.size > 36 or any(text_width(text) > cell for text in texts.flat):
+    """Write each value into its cell if all have room."""
+    grid = np.ma.filled(image.get_array(), np.nan)
+    values = {cell: x for cell, x in np.ndenumerate(grid) if np.isfinite(x)}
+    texts = {cell: column.format_number(x, rounded=True) for cell, x in values.items()}
+    room = width / grid.shape[1] - 0.03
+    if grid.size > 36 or any(text_width(text) > room for text in texts.values()):
         return
-    for (j, i), value in np.ndenumerate(grid):
-        if np.isfinite(value):
-            dark = high > low and (value - low) / (high - low) > 0.55
-            panel.text(
-                i,
-                j,
-                str(texts[j, i]),
-                ha="center",
-                va="center",
-                fontsize=small_font_size(),
-                color="white" if dark else INK,
-            )
+    for (j, i), text in texts.items():
+        ink = "white" if is_dark(np.array(image.to_rgba(values[j, i]))) else INK
+        panel.text(i, j, text, ha="center", va="center", size=small_font_size(), c=ink)
+
+
+def _default_axis(
+    view: SweepView, where: Mapping[str, Any], overlay: str | None
+) -> str | None:
+    taken = axis_or_dimension(view, overlay) if isinstance(overlay, str) else None
+    axis = next((one for one in _free_axes(view, where) if one != taken), taken)
+    varied = [one for one in view.dimensions if one.axis == axis]
+    if len(varied) == 1 and varied[0].path == _ARRIVAL_ROUND:
+        return varied[0].name  # the requests differ only in this number
+    return axis
+
+
+def _free_axes(view: SweepView, where: Mapping[str, Any]) -> list[str]:
+    """Return the axes that a filter leaves several values; protocols come last."""
+    varied = varying_axes(view)
+    free = (axis for axis in varied if isinstance(where.get(axis, []), list | tuple))
+    return sorted(free, key=chooses_protocol)
+
+
+def _full_names(view: SweepView, axes: Sequence[str], count: int) -> list[str]:
+    if not isinstance(axes, list | tuple) or len(axes) != count:
+        raise InvalidArgumentError(
+            f"axes: must be {count} of the sweep's axes, got "
+            f"{validate.safe_repr(axes)}; it varies "
+            f"{short_names(view, varying_axes(view)) or 'nothing'}"
+        )
+    protocols = next(filter(chooses_protocol, view.axes), "protocol")
+    return [protocols if x == "protocol" else axis_or_dimension(view, x) for x in axes]
+
+
+def varying_axes(view: SweepView) -> list[str]:
+    """Return the axes on which the complete cases differ."""
+    points = [case.point for case in view.cases if case.status == "done"]
+    return [
+        x
+        for x in view.axes
+        if len({sweep_cases.shown(point[x]) for point in points}) > 1
+    ]
+
+
+def utility_metrics(view: SweepView) -> list[str]:
+    """Return the test scores that were measured."""
+    measured = {x for result in view.point_results for _, x in result.measured}
+    return [metric for metric in UTILITY if metric in measured]

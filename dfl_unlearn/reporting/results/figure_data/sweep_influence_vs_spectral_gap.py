@@ -1,11 +1,12 @@
 """Figure data on influence propagation against the spectral gap of each topology."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.reporting.results.cell import Cell
+from dfl_unlearn.reporting.results.figure_data.curve_layers import CurveLayer
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Place,
     SummaryLine,
@@ -92,6 +93,29 @@ def spectral_gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
         if points := list(_points(sweep, list(distinct.values()), gaps)):
             panels.append(_build_panel(metric, points, len(distinct)))
     return tuple(panels)
+
+
+def graph_names(sweep: SweepLines, layers: Iterable[CurveLayer]) -> dict[float, str]:
+    """Name the graph at each spectral gap of some curves, by what tells them apart."""
+    lines = [x for layer in layers for c in layer.curves if c.x for x in c.lines]
+    paths = {name: dimension.path for name, dimension in sweep.dimensions.items()}
+    of_graph = [
+        name
+        for name in other_axes(sweep)
+        if name == PEERS or paths.get(name, name).startswith("topology")
+    ]
+    by = distinguishing_axes(lines, [], of_graph)
+
+    def word(name: str, value: object) -> str:
+        if isinstance(value, str):
+            return value
+        return format_axis_values([sweep.axis_name(name)], [value])
+
+    names = grouped(
+        (x.setting[GAP], ", ".join(filter(None, (word(a, x.setting[a]) for a in by))))
+        for x in lines
+    )
+    return {gap: "; ".join(dict.fromkeys(own)) for gap, own in names.items() if by}
 
 
 def describe_correlations(panels: Sequence[GapPanel]) -> str:
