@@ -7,7 +7,7 @@ from scipy.spatial import KDTree
 
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 
-_NEAR = 0.006  # of a panel's side; about the width of a line
+_NEAR = 0.01  # of a panel's side; about the width of a line
 _HIDDEN = 0.85  # of a curve's length
 _SAMPLES = 400
 

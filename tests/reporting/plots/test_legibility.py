@@ -217,16 +217,16 @@ def hidden_lines(figure):
     pixels = np.asarray(figure.canvas.buffer_rgba())[::-1, :, :3] / 255
     for axes in (axes for axes in figure.axes if axes.axison):
         for line in axes.lines:
-            if line.get_linestyle() == "None" or line.get_zorder() == 0:  # a grid line
-                continue
+            if line.get_linestyle() == "None" or line.get_linewidth() < 0.85:
+                continue  # markers, or a thin guide
             ends = line.get_transform().transform(line.get_path().vertices)
             steps = np.linspace(ends[:-1], ends[1:], 200).reshape(-1, 2)
             steps = steps[[axes.bbox.contains(*point) for point in steps]]
             x, y = np.unique(steps.astype(int), axis=0).T
-            if len(x) < 60 or line.get_alpha():
+            own = 1 - np.array(to_rgb(line.get_color()))
+            if len(x) < 60 or line.get_alpha() or not own.any():
                 continue
             # A thin line is blended with the white below it.
-            own = 1 - np.array(to_rgb(line.get_color()))
             seen = 1 - pixels[y, x]
             strength = seen @ own / (own @ own)
             error = np.abs(seen - strength[:, None] * own).max(axis=1)

@@ -227,8 +227,8 @@ def test_equal_sweeps_give_equal_bytes(privacy, format):
 
 
 def test_wrong_names_say_what_there_is(privacy, tmp_path):
-    with pytest.raises(InvalidArgumentError, match="one of protocol-epsilon, got 'n'"):
-        drawn(axis_lines, privacy, "test-accuracy", "n")
+    with pytest.raises(InvalidArgumentError, match="one of protocol-epsilon, got 'm'"):
+        drawn(axis_lines, privacy, "test-accuracy", "m")
     with pytest.raises(MissingInputError, match="lira: must be measured"):
         drawn(axis_lines, privacy, "lira", EPSILON)
     with pytest.raises(InvalidArgumentError, match=r"it has 0\.5, 1, 2"):

@@ -6,6 +6,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.colors import to_hex
 from matplotlib.lines import Line2D
+from matplotlib.patches import PathPatch
 
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.overlap import covering_curves
@@ -45,10 +46,16 @@ def _add_stripes(axes: Axes, lines: list[Line2D], covering: list[list[int]]) -> 
             continue
         turns = 1 + max(map(len, covering))
         dash = _STRIPE / line.get_linewidth()  # dashes are given in line widths
-        stripes = Line2D(*line.get_data())
-        stripes.update_from(line)
-        stripes.set(marker="", label="_stripes", zorder=lines[above[-1]].get_zorder())
-        stripes.set_linestyle((len(above) * dash, (dash, (turns - 1) * dash)))
+        stripes = PathPatch(
+            line.get_path(),
+            transform=line.get_transform(),
+            fill=False,
+            color=line.get_color(),
+            linewidth=line.get_linewidth(),
+            linestyle=(len(above) * dash, (dash, (turns - 1) * dash)),
+            joinstyle="round",
+            zorder=lines[above[-1]].get_zorder(),
+        )
         axes.add_artist(stripes)
 
 

@@ -17,7 +17,6 @@ import numpy as np
 from matplotlib import rcParams
 from matplotlib.colors import LinearSegmentedColormap, to_rgb
 from numpy.typing import NDArray
-from scipy.spatial import KDTree
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DependencyError
@@ -122,7 +121,7 @@ class _PaletteQuantizer:
     """Exact nearest-colour lookup; Pillow's own is approximate."""
 
     def __init__(self, colours: NDArray[np.uint8]) -> None:
-        self._colours = KDTree(colours)
+        self._colours = colours.astype(np.int32)
         # Frames use few of the 2**24 colours, so lookups are cached.
         self._known = np.full(2**24, -1, dtype=np.int16)
 
@@ -131,7 +130,9 @@ class _PaletteQuantizer:
         red, green, blue = (picture[..., k].astype(np.int32) for k in range(3))
         packed = red << 16 | green << 8 | blue
         new = np.unique(packed[self._known[packed] < 0])
-        channels = (new[:, None] >> np.array([16, 8, 0])) & 255
-        self._known[new] = self._colours.query(channels)[1]
+        for part in np.array_split(new, len(new) // 4096 + 1):
+            each = (part[:, None] >> np.array([16, 8, 0], dtype=np.int32)) & 255
+            apart = ((each[:, None] - self._colours) ** 2).sum(axis=2)
+            self._known[part] = apart.argmin(axis=1)
         indices: NDArray[np.uint8] = self._known[packed].astype(np.uint8)
         return indices

@@ -8,11 +8,10 @@ none. Explanations are not drawn; they go into the figure's ``caption``.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import combinations
 from pathlib import Path
-from typing import Any
 
 from matplotlib.figure import Figure
 

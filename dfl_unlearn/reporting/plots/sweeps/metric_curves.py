@@ -11,7 +11,7 @@ from matplotlib.image import AxesImage
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_caption,
@@ -46,8 +46,8 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    column_name,
     axis_or_dimension,
+    column_name,
     overlay_column,
     short_names,
     with_full_names,
@@ -67,7 +67,6 @@ from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK, is_dark
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
 _ARRIVAL_ROUND = "forget.0.round"
-_ONE_MAP = 4.8  # inches
 
 
 def axis_lines(
@@ -173,8 +172,9 @@ def heat(
         cells, titles = [np.fmax.reduce(cells)], [""]
         by_row = np.hstack(list(shown.claims.values()))
         labels = list(map(_with_claims, labels, by_row))
+    is_small = len(cells) == 1 and shown.up.name != "protocol"  # whose labels are long
     width, narrow = width_and_panel_stacking(
-        figure, _ONE_MAP if len(cells) == 1 else TWO_COLUMNS
+        figure, COLUMN if is_small else TWO_COLUMNS
     )
     if narrow:
         columns = 2 if len(cells) > 3 and len(shown.across.values) <= 3 else 1
