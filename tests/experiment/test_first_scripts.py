@@ -130,7 +130,7 @@ def test_recovery_says_if_its_test_accuracy_leaves_out_a_class(run, without_clas
     page = recovery_section(recovery_of_outcomes(without_class))
     assert "retained-class accuracy: fine-tune from" in page
     outcome = unlearn(run, ForgetRequest.whole_peer("hub"), "fine-tune")
-    assert plot(outcome, "recovery").axes[0].get_ylabel() == "test accuracy (%)"
+    assert plot(outcome, "recovery").axes[0].get_ylabel() == "test accuracy"
 
 
 @pytest.mark.long

@@ -26,7 +26,7 @@ def drawn_numbers(figure):
     parts = []
     for axes in figure.axes:
         parts += [np.asarray(x.get_xydata(), float) for x in axes.lines]
-        parts += [bar.get_width() for bar in axes.patches]
+        parts += [bar.get_width() for bar in axes.patches if bar.get_fill()]
         parts += [np.ma.filled(x.get_array(), np.nan) for x in axes.images]
         for one in axes.collections:
             if isinstance(one, PathCollection):

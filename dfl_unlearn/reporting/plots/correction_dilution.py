@@ -38,6 +38,7 @@ from dfl_unlearn.reporting.scales.colours import INK
 from dfl_unlearn.reporting.scales.ticks import percent
 
 _MOST_DOTS = 40
+_SHORT_NAME = 10  # letters of a peer's name that fit beside a line
 
 
 @plots.register("dilution")
@@ -57,7 +58,8 @@ def dilution(view: ResultsView, figure: Figure) -> None:
     resize(figure, width, scale_length_to_font(high))
     if losses:
         first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
-        _draw_forget_loss(second, losses)
+        owner = peer_label(view.topology.labels, losses.source)
+        _draw_forget_loss(second, losses, owner)
     else:
         first = figure.subplots()
     _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
@@ -100,11 +102,12 @@ def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> 
     axes.set_ylabel("fraction of the correction")
 
 
-def _draw_forget_loss(axes: Axes, shown: ForgetLosses) -> None:
+def _draw_forget_loss(axes: Axes, shown: ForgetLosses, who: str) -> None:
     """Draw the loss on the forget set by hop distance and round."""
     draw_hop_distance_curves(axes, shown.curves)
+    whose = f"peer {who}" if len(who) <= _SHORT_NAME else "this peer"
     for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
-        text = f"{name}, the owner"
+        text = escape_without_truncating(f"{name}, {whose}")
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
     number_axis(axes, "x", "integer")

@@ -153,6 +153,8 @@ def comparison(
             keys.append("≥ lower bound")
             caption.append(LOWER_BOUND_CAPTION)
         pen.legend(keys)
+        if "time" not in costs:
+            caption.append(_slower_than_retraining(table.rows))
         caption += table.notes
     given = requested_size_and_font(figure)
     low = pen.y if given.own_style else given.height or pen.y
@@ -210,6 +212,13 @@ def _bar_columns(
             k for k, row in enumerate(rows) if is_time and row.time_is_lower_bound
         ]
         yield _BarColumn(title, values, text, lower_bounds=bounds)
+
+
+def _slower_than_retraining(rows: Sequence[Row]) -> str:
+    """Name the protocols whose simulated time exceeds that of retraining, if any."""
+    times = {row.method: row.cost.simulated_seconds for row in rows if row.cost}
+    names = ", ".join(x for x in times if times[x] > times.get("retrain", math.inf))
+    return names and f"Slower than retraining in simulated time: {names}."
 
 
 def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
