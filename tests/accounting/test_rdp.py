@@ -158,6 +158,7 @@ def test_composition_algebra(a, b, c, n):
         total = total + x
     np.testing.assert_allclose((n * x).values, total.values, rtol=1e-12)
     assert (x + y).gaussian_like
+    assert x.max(y) == (x if a <= b else y)
 
 
 @given(noise=multipliers, more=st.floats(1, 10), times=st.integers(1, 50), delta=deltas)
@@ -243,6 +244,8 @@ def test_adjacency_mismatch():
     )
     with pytest.raises(AdjacencyMismatchError, match="'unlearn' curve with a 'replace"):
         unlearn + other
+    with pytest.raises(AdjacencyMismatchError, match="cannot compare"):
+        unlearn.max(other)
     with pytest.raises(InvalidArgumentError, match="orders: must be the same"):
         unlearn + unlearn.restrict((2.0, 3.0))
 
