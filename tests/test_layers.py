@@ -72,7 +72,7 @@ BACK_REFERENCES = {
     ("simulation.trained_run", "simulation.join_or_train_further"),  # .train and .join
     ("evaluation.evaluate_outcome", "evaluation.run_scores"),  # evaluate(run)
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
-    ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
+    ("reporting.results.sweep_view", "reporting.results.benchmark_table"),  # str(view)
     ("simulation.trained_run", "simulation.run_summary"),  # str(run)
     ("unlearning.contracts", "unlearning.summary.outcome_summary"),  # str(outcome)
     ("unlearning.contracts", "unlearning.summary.outcome_frame"),  # .to_frame

@@ -25,7 +25,7 @@ def row_names(
         >>> row_names([*walks, ("retrain", {}), ("retrain", {})])
         ['walk hops=5', 'walk hops=9', 'retrain', 'retrain (2)']
     """
-    names = {}
+    names: dict[int, str] = {}
     groups = groups or [kind for kind, _ in rows]
     for members in grouped(zip(groups, range(len(rows)), strict=True)).values():
         keys = differing_keys([rows[k][1] for k in members])

@@ -305,6 +305,7 @@ def test_all_frames_of_a_changing_network_agree(names):
     assert (list(result), len(result)) == (["fine-tune", "retrain"], 2)
     assert "retrain" in result
     assert "rr-du" not in result
+    assert (result.get("retrain"), result.get("rr-du")) == (result["retrain"], None)
 
     table, by_peer = result.to_frame(), result.to_frame(peers=True)
     means = by_peer.groupby("method")["test-accuracy"].mean()

@@ -188,6 +188,7 @@ class TrialReader:
 
     def _scored(self, trial: StoredTrial) -> StoredTrial:
         """Add the quantities that a candidate's row averages to a trial's scores."""
+        scores: dict[str, dict[str, float]]
         scores = {world: dict(trial.scores.get(world, {})) for world in WORLDS}
         for world in ("before", "after"):
             scores[world][_OBJECTIVE] = self._objective(trial, world)

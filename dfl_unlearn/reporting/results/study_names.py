@@ -6,7 +6,7 @@ come the resolved settings that tell it from other values.
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json
@@ -32,12 +32,10 @@ from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,
 )
+from dfl_unlearn.reporting.results.stored_sweep import StoredSweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN, Case, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import UNSET, Dimension
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import protocol_label
-
-if TYPE_CHECKING:
-    from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
 _SECTIONS = ("topology", "data", "model", "training")
@@ -68,7 +66,7 @@ class StudyNames:
         titles: The name of each axis.
     """
 
-    def __init__(self, view: "SweepView") -> None:
+    def __init__(self, view: StoredSweep) -> None:
         """Find what tells the cases apart."""
         titles = axis_display_names(view.axes, view.plans)
         self.titles = dict(zip(view.axes, titles, strict=True))
@@ -201,7 +199,7 @@ class StudyNames:
                 yield StatedValue(case, field, form, self._name(axis, case))
 
 
-def _given_names(view: "SweepView") -> dict[tuple[str, str], str]:
+def _given_names(view: StoredSweep) -> dict[tuple[str, str], str]:
     """Return the names from the user's dictionaries, by axis and value."""
     names = {}
     for folder, plan in zip(view.folders, view.plans, strict=True):

@@ -369,7 +369,7 @@ def test_the_topology_single_has_one_peer_with_all_samples():
         request=ForgetRequest.class_(3),
         protocols="retrain",
     )
-    assert list(result.view.networks["peers"]) == [3, 3, 1, 1]
+    assert result.to_frame().query("world == 'after'")["peers"].tolist() == [3, 3, 1, 1]
 
 
 @pytest.mark.parametrize("function", [run_sweep, benchmark, tune])

@@ -14,6 +14,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, SimulationConfig, benchmark
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import shared_evaluation
+from dfl_unlearn.reporting.results.sweep_cases import topology_family
 
 pytestmark = pytest.mark.long
 
@@ -143,7 +144,7 @@ def test_numbers_inside_objects_are_columns_and_axes_even_at_their_default():
         request=[ForgetRequest.samples(1, fraction=f) for f in (0.1, 0.5)],
         protocols=[dfl.NewtonFisher(epsilon=0.1), dfl.NewtonFisher(), "retrain"],
     )
-    assert set(result.view.networks["family"]) == {"office"}
+    assert set(map(topology_family, result.view.cases)) == {"office"}
     rows = result.to_frame().query("claim == 'certified'")
     numbers = rows[["fraction", "protocol-epsilon", "peers"]].to_numpy().tolist()
     assert numbers == [[f, e, 5] for f in (0.1, 0.5) for e in (0.1, 1)]
