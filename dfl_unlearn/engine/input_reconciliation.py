@@ -1,6 +1,7 @@
 """Reconciliation of a user-supplied topology, dataset, model and configuration."""
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -84,11 +85,9 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         return topology, data
     if count_matching_peer_names(data, labels) == data.n:
         return topology, data.arranged(labels)
-    numbers = tuple(map(str, range(data.n)))
-    if labels == numbers:
+    if labels == tuple(map(str, range(data.n))):
         return replace(topology, labels=tuple(map(as_label, names))), data
-    ours, theirs = [*map(visible_name, names)], [*map(visible_name, labels)]
-    if names == numbers or ours == theirs:  # the labels may come from these names
+    if not has_other_names(data, labels):
         return topology, data
     raise DataError(
         "data: must use the same peer names as the topology, got "
@@ -97,6 +96,17 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         "spell them identically, or pair the peers by position with "
         "dataclasses.replace(data, peer_names=None)"
     )
+
+
+def has_other_names(data: PeerData, labels: Sequence[str]) -> bool:
+    """Return whether the data name their peers otherwise than these labels do."""
+    names = data.peer_names
+    if names is None or names == tuple(map(str, range(data.n))):
+        return False
+    if count_matching_peer_names(data, labels) == data.n:
+        return False
+    # The labels may come from these names.
+    return [*map(visible_name, names)] != [*map(visible_name, labels)]
 
 
 def owner_refusal(data: PeerData, model: object) -> UnsupportedModelError | None:

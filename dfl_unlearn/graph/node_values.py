@@ -67,11 +67,15 @@ def _by_name(argument: str, values: Any, names: list[str]) -> list[Any]:
     return [given[name] for name in names]
 
 
-def peer_indices(owner: NDArray[Any], peers: int) -> NDArray[np.int64]:
-    """Return owners as indices from 0; no peer holds a node with a negative owner.
+def peer_indices(
+    owner: NDArray[Any], peers: int
+) -> tuple[NDArray[np.int64], tuple[str, ...] | None]:
+    """Return owners as indices from 0, and the peers' names if they count from 1.
+
+    No peer holds a node with a negative owner.
 
     Raises:
-        DataError: If an owner is not an integer below ``peers``.
+        DataError: If an owner is not a peer's number.
     """
     for value in () if owner.dtype.kind in "iub" else owner.tolist():
         if not (isinstance(value, int | float) and float(value).is_integer()):
@@ -81,13 +85,15 @@ def peer_indices(owner: NDArray[Any], peers: int) -> NDArray[np.int64]:
                 "series.astype('category').cat.codes"
             )
     indices = owner.astype(np.int64)
+    if indices.min() >= 1 and indices.max() == peers:
+        return indices - 1, tuple(str(k + 1) for k in range(peers))
     if indices.max() >= peers:
         raise DataError(
-            f"owner: must be below peers={peers}, got {indices.max()}; number the "
-            "owners from 0, as with owner - 1, or raise peers. A node that no peer "
-            "holds has the owner -1"
+            f"owner: must number {peers} peers from 0 or from 1, got owners from "
+            f"{indices.min()} to {indices.max()}; raise peers, or count from 0 and "
+            "give the owner -1 to nodes that no peer holds"
         )
     if unowned := int((indices < 0).sum()):
         nodes = counted(unowned, "node")
         _LOG.warning("owner: no peer trains on %s whose owner is negative", nodes)
-    return indices
+    return indices, None

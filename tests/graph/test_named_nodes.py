@@ -18,7 +18,7 @@ from dfl_unlearn.errors import (
     InvalidForgetSetError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.graph import GraphParts, Verifier, from_networkx
+from dfl_unlearn.graph import GraphParts, Verifier, from_networkx, peers_of
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.ridge import RidgeState
 from dfl_unlearn.graph.training import train
@@ -123,7 +123,7 @@ def test_owners_and_masks_are_read_in_order_or_by_name(run):
             torch.tensor(column.tolist()),
         )
 
-    for owner in forms(table.site):
+    for owner in (*forms(table.site), *forms(table.site + 1)):
         assert (
             GraphParts(graph=graph, owner=owner, peers=3).owner.tolist()
             == table.site.tolist()
@@ -138,15 +138,29 @@ def test_owners_and_masks_are_read_in_order_or_by_name(run):
         table.group,
         [0, 1],
         table.site / 2,
-        table.site + 1,
+        table.site + 2,
     ):
         with pytest.raises(DataError, match=r"^owner: must"):
             GraphParts(graph=graph, owner=owner, peers=3)
 
 
+@pytest.mark.parametrize("named", [True, False])
+def test_owners_from_1_name_the_peers_unless_a_stored_run_has_other_names(
+    run, named, tmp_path
+):
+    graph, owner = run.model.graph, run.data.node_owner
+    data, model = peers_of(GraphParts(graph=graph, owner=owner + 1, peers=3), "sgc")
+    given = data if named else replace(data, peer_names=None)
+    fresh = dfl.simulate("path", given, model, rounds=1, folder=tmp_path)
+    for each in (fresh, dfl.load_run(tmp_path, data=data, model=model)):
+        outcome = unlearn(each, ForgetRequest.whole_peer(1), "retrain")
+        nodes = each.data.store.inputs[outcome.request.mask(each.data)].long()
+        assert set(owner[nodes.ravel()] + 1) == ({1} if named else {2})
+
+
 def test_nodes_of_no_peer_are_counted(run, caplog):
     graph, owner = run.model.graph, run.data.node_owner
-    with pytest.raises(DataError, match="must be below peers=2, got 2"):
+    with pytest.raises(DataError, match="must number 2 peers"):
         GraphParts(graph=graph, owner=owner, peers=2)
     parts = GraphParts(graph=graph, owner=np.where(owner < 2, owner, -1), peers=2)
     assert parts.classes().sum(axis=1).tolist() == np.bincount(owner)[:2].tolist()

@@ -36,6 +36,7 @@ from dfl_unlearn.data.labels import erased_label
 from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
 from dfl_unlearn.data.poisoning import BackdoorSettings, plantings
 from dfl_unlearn.data.preprocessing_assumptions import statistics_of, with_statistics
+from dfl_unlearn.engine.input_reconciliation import has_other_names
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.models.flat import FlatModel
@@ -158,6 +159,9 @@ def restore_peer_and_class_order(
     labels = manifest["topology"]["labels"]
     if count_matching_peer_names(data, labels) == data.n == len(labels):
         data = data.arranged(labels)
+    elif data.n <= len(labels) and has_other_names(data, labels[: data.n]):
+        # Its requests and ledger use the run's names. Later peers have joined.
+        data = replace(data, peer_names=tuple(labels[: data.n]))
     about = manifest["data"].get("about", {})
     if about.get("classes") and distinct_integer_targets(data):
         data = to_classification(data)
