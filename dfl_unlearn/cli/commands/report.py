@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,6 +11,10 @@ from dfl_unlearn.cli.locate_and_run import find_run_folder
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs
 from dfl_unlearn.cli.output import common, print_even_if_quiet, print_json
 from dfl_unlearn.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from dfl_unlearn.experiment.schema import ReportSection
+    from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
 def report(
@@ -37,14 +41,10 @@ def report(
     debug: Debug = False,
 ) -> None:
     """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
-    from dfl_unlearn.evaluation.evaluate_outcome import evaluate
-    from dfl_unlearn.experiment.run_unlearning import write_results
     from dfl_unlearn.experiment.schema import ReportSection
     from dfl_unlearn.reporting.results.flower_app import APP
     from dfl_unlearn.reporting.results.sweep_cases import PLAN
-    from dfl_unlearn.simulation.folder.run_folder import RunFolder
     from dfl_unlearn.simulation.simulator import load_run
-    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     formats = tuple(part.strip() for part in figures.split(","))
     for kind in formats:
@@ -60,18 +60,24 @@ def report(
     if (folder / PLAN).is_file():
         rewrite_sweep_report(folder, formats, out)
         return
-    trained = load_run(folder)
-    outcomes = load_outcomes(trained)
+    section = ReportSection(figures=formats)  # type: ignore[arg-type]
+    page, outcomes = write_run_report(load_run(folder), section, out)
+    _print_path(page, outcomes=outcomes)
+
+
+def write_run_report(
+    trained: "TrainedRun", section: "ReportSection", out: Path | None = None
+) -> tuple[Path | None, int]:
+    """Write a stored run's results; return the report and the number of outcomes."""
+    from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+    from dfl_unlearn.experiment.run_unlearning import write_results
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+
     assert trained.folder is not None
-    page = write_results(
-        RunFolder(trained.folder),
-        trained,
-        outcomes,
-        [evaluate(outcome) for outcome in outcomes],
-        ReportSection(figures=formats),  # type: ignore[arg-type]
-        out,
-    )
-    _print_path(page, outcomes=len(outcomes))
+    folder, outcomes = RunFolder(trained.folder), load_outcomes(trained)
+    tables = [evaluate(outcome) for outcome in outcomes]
+    return write_results(folder, trained, outcomes, tables, section, out), len(outcomes)
 
 
 def write_flower_app_report(

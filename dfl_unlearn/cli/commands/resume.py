@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from dfl_unlearn._core.validate import strip_control_chars
+from dfl_unlearn.cli.commands.report import write_run_report
 from dfl_unlearn.cli.commands.sweep import print_sweep, run_and_print_sweep
 from dfl_unlearn.cli.locate_and_run import (
     ExecutionOptions,
@@ -125,11 +126,8 @@ def resume(
         engine, workers, ray_address, ray_allow_remote, allow_large
     )
     execution = options.applied_to(ExecutionConfig(progress=not common.quiet))
-    if (
-        rounds is None
-        and not replay
-        and RunFolder(folder).path("config.json").is_file()
-    ):
+    is_experiment = RunFolder(folder).path("config.json").is_file()
+    if rounds is None and not replay and is_experiment:
         from dfl_unlearn.experiment import resume_experiment, unfinished_experiment
 
         experiment = unfinished_experiment(folder)
@@ -158,6 +156,15 @@ def resume(
             execution=execution,
             callbacks=observers_of(folder),
         )
+    page = None
+    lacks_report = rounds is not None or not (folder / "report.html").is_file()
+    # After a request, the report may be missing because its owner has erased it.
+    if is_experiment and lacks_report and not trained.requests:
+        from dfl_unlearn.experiment.config_files import stored_experiment
+
+        section = stored_experiment(RunFolder(folder)).report
+        if section.figures or section.html:
+            page, _ = write_run_report(trained, section)
     if common.as_json:
         print_json(
             {
@@ -176,4 +183,4 @@ def resume(
         f"Next: dfl-unlearn unlearn {strip_control_chars(run_name)} --peer {peer} "
         "--fraction 0.1"
     )
-    print_results_path(folder)
+    print_results_path(folder, page=page is not None)
