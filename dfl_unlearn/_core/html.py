@@ -1,6 +1,7 @@
 """HTML building blocks that escape everything not marked as ``Html``."""
 
 import html
+import math
 import re
 from collections.abc import Iterable, Sequence
 
@@ -13,11 +14,31 @@ class Html(str):
     __slots__ = ()
 
 
+class Number(str):
+    """The text of a number; a report sorts and exports its ``value`` and ``std``."""
+
+    markup: Html
+    value: float
+    std: float
+
+    def __new__(cls, text: str, value: float | None, std: float = math.nan) -> "Number":
+        """Attach the values to a text; None stands for NaN."""
+        number = super().__new__(cls, text)
+        number.markup = as_html(text)
+        number.value, number.std = math.nan if value is None else value, std
+        return number
+
+
 def as_html(value: object) -> Html:
     """Return ``Html`` unchanged, and any other value as escaped text."""
     if isinstance(value, Html):
         return value
-    return Html(html.escape(validate.strip_control_chars(str(value))))
+    if not isinstance(value, Number):
+        return Html(html.escape(validate.strip_control_chars(str(value))))
+    if math.isnan(value.value):
+        return value.markup
+    std = {} if math.isnan(value.std) else {"data_std": f"{value.std:.6g}"}
+    return tag("data", value.markup, value=f"{value.value:.12g}", **std)
 
 
 def join(*parts: object, between: str = "") -> Html:

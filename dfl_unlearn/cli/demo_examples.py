@@ -15,8 +15,7 @@ if TYPE_CHECKING:
 class ExampleTexts(NamedTuple):
     """The examples' results: HTML for the report, and lines for the terminal."""
 
-    exact_section: str
-    other_sections: str
+    sections: str
     terminal_lines: list[str]
 
 
@@ -26,12 +25,10 @@ def for_report(examples: Callable[[], ExampleTexts]) -> "Iterator[Example]":
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import RenderedExample
 
     title = h.tag("h1", "A backdoor spreads, and unlearning removes it")
-    header = h.tag(
-        "header", title, h.tag("p", demo_story.INTRODUCTION), class_="opening"
+    yield RenderedExample(
+        h.join(title, h.tag("p", demo_story.INTRODUCTION)), opens=True
     )
-    yield RenderedExample(header, place="opening")
-    yield RenderedExample(h.Html(examples().exact_section), place="after_comparison")
-    yield RenderedExample(h.Html(examples().other_sections))
+    yield RenderedExample(h.Html(examples().sections))
 
 
 def run_examples() -> ExampleTexts:
@@ -65,7 +62,9 @@ def run_examples() -> ExampleTexts:
             _source_code(_server_baselines_example),
             _server_baselines_example(),
         )
-        return ExampleTexts(section, f"{head}\n{server}", demo_story.exact_lines(exact))
+        return ExampleTexts(
+            f"{section}\n{head}\n{server}", demo_story.exact_lines(exact)
+        )
 
 
 def _source_code(example: "Callable[[], ProtocolComparison]") -> str:

@@ -193,8 +193,13 @@ class VerificationReport:
             (
                 name.replace("-", " "),
                 MEASURES[name],
-                *(f"{value:.3g}" for value in (each.before, each.after, each.floor)),
-                "undetermined" if each.progress is None else f"{each.progress:.2f}",
+                *(
+                    h.Number(f"{x:.3g}", x)
+                    for x in (each.before, each.after, each.floor)
+                ),
+                "undetermined"
+                if each.progress is None
+                else h.Number(f"{each.progress:.2f}", each.progress),
             )
             for name, each in self.measures.items()
         ]

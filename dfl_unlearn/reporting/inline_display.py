@@ -33,7 +33,8 @@ class DisplayedPath(_ConcretePath):
             # Links within the page would otherwise resolve against the notebook's URL.
             page = page.replace("href=&quot;#", "href=&quot;about:srcdoc#")
             return (
-                f'<iframe title="{name}" sandbox="allow-scripts" srcdoc="{page}" '
+                f'<iframe title="{name}" sandbox="allow-scripts allow-downloads" '
+                f'srcdoc="{page}" '
                 'style="width:100%;height:720px;border:1px solid #ccc"></iframe>'
             )
         data = base64.b64encode(self.read_bytes()).decode()

@@ -84,17 +84,12 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     for words in ("ANOTHER MODEL", "is bitwise equal to", "leaves out the sums"):
         assert words in " ".join(exact.split())
     page = (tmp_path / "runs/first/report.html").read_text()
-    assert re.findall("<h[12]>(.*?)</h", page)[:7] == [
-        "A backdoor spreads, and unlearning removes it",
-        "Spread of influence",
-        "Unlearning",
-        "Forgetting at each peer",
-        "Remaining influence",
-        "Guarantees",
-        "Exact unlearning, with another model",
-    ]
+    headings = re.findall("<h[12]>(.*?)</h", page)
+    assert headings[0] == "A backdoor spreads, and unlearning removes it"
+    assert {"Spread of influence", "Remaining influence"} < set(headings)
+    assert headings[-3] == "Exact unlearning, with another model"
     # The terminal leaves out the notes, so none may cast doubt on its tables.
-    notes = re.findall('class="remark">(.*?)<', page.split("<h2>Influence in")[0])
+    notes = re.findall('class="remark">(.*?)<', page.split("<h2>A linear head")[0])
     assert len(notes) == 3
     assert "remaining influence can exceed" in notes[0]  # only the report shows it
     assert "rr-du erases" in notes[1]

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import pytest
 
@@ -107,3 +108,20 @@ def test_memory_that_runs_out_is_no_bug(monkeypatch, capsys):
     monkeypatch.setattr(cli.list_, "load_registry", hungry)
     assert call("list") == 5
     assert "out of memory" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("one_figure")
+@pytest.mark.long
+def test_a_resumed_run_gets_the_report_of_an_undisturbed_one(file, tmp_path, capsys):
+    assert call("run", file, "--runs", tmp_path / "undisturbed") == 0
+    with mock.patch("dfl_unlearn.experiment.runner.write_results") as write:
+        write.side_effect = KeyboardInterrupt
+        assert call("run", file, "--runs", tmp_path) != 0
+    capsys.readouterr()
+    assert call("resume", "long", "--runs", tmp_path) == 0
+    assert "report.html" in capsys.readouterr().out
+    for name in ("report.html", "figures/accuracy.png"):
+        expected = (tmp_path / "undisturbed/long" / name).read_bytes()
+        assert (tmp_path / "long" / name).read_bytes() == expected
+    assert call("resume", "long", "--runs", tmp_path, "--rounds", 70) == 0
+    assert "trained for 70 rounds" in (tmp_path / "long/report.html").read_text()

@@ -101,9 +101,9 @@ def cost_cells(result, tmp_path, name):
     """The cost cells of a row, in the terminal and in the report."""
     *_, line = (x for x in str(result).splitlines() if x.startswith(f"  {name} "))
     page = result.write_report(tmp_path / "report.html").read_text()
-    row = re.search(rf"<span data-claim[^>]*>{name}</span>.*?</tr>", page, re.S)[0]
-    in_page = re.findall(r'<td class="n">([^<]*)</td>', row)
-    return " ".join(line.split()[-8:]), in_page[-4:]
+    row = re.search(rf"<td>{name}</td>(.*?)<span class=.badge", page)[1]
+    cells = re.findall(r'<td class="n">(.*?)</td>', row)
+    return " ".join(line.split()[-8:]), [re.sub("<.*?>", "", x) for x in cells[-4:]]
 
 
 @pytest.mark.long
@@ -171,10 +171,8 @@ def test_a_preparation_is_shown_apart_from_the_cost_of_the_request(result, tmp_p
 def test_the_retrained_model_is_displayed_once(run, protocol, expected):
     found = compare(run, PEER, protocol)
     in_terminal = re.findall(r"^  \(?([a-z-]+)\)? +\d+\.\d ", str(found), re.M)
-    in_report = re.findall(
-        r'<span (?:class="reference-row"|data-claim="[^"]*")>([^<]+)<',
-        report_page(found),
-    )
+    table = report_page(found).partition("<tbody>")[2].partition("</tbody>")[0]
+    in_report = re.findall(r"<tr><td>\(?([a-z-]+)", table)
     figure = found.plot()
     names = {"retrained", *expected}
     in_figure = [t.get_text() for t in figure.axes[0].texts if t.get_text() in names]

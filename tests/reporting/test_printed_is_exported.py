@@ -74,7 +74,7 @@ def printed_rows(result):
     assert all(cell in printed for row in rows for cell in row)
     head, *exported = markdown_rows(result)
     assert head == list(table.head)
-    assert [row for row in exported if row != head] == [*map(table._padded, rows)]
+    assert [row for row in exported if row != head] == [*map(table.padded, rows)]
     latex = re.sub(r"\\textbf\{(.*?)\}", r"\1", result.to_latex())
     for row in (row for row in rows if len(row) == len(head)):
         cells = (escape_latex(cell.replace(" ± ", "±")) for cell in row)
@@ -83,10 +83,13 @@ def printed_rows(result):
 
 
 def report_rows(path):
-    """Return the rows of all tables of a report, as lists of plain cells."""
-    rows = re.findall(r"<tr>(.*?)</tr>", path.read_text(), re.DOTALL)
+    """Return the printed cells of a report's first table, which has further ones."""
+    table = path.read_text().partition("</table>")[0].rpartition("<table>")[2]
+    rows = re.findall(r"<tr>(.*?)</tr>", table, re.DOTALL)
     cells = (re.findall(r"<t[dh][^>]*>(.*?)</t[dh]>", row) for row in rows)
-    return [[html.unescape(re.sub("<.*?>", "", x)) for x in row] for row in cells]
+    head, *rows = [[html.unescape(re.sub("<.*?>", "", x)) for x in r] for r in cells]
+    printed = slice(head.index("model"), head.index("guarantee") + 1)
+    return [["", *head[printed][1:]], *(row[printed] for row in rows)]
 
 
 @pytest.mark.parametrize("kind", REQUESTS)
@@ -97,13 +100,7 @@ def test_all_outputs_of_a_comparison_have_the_printed_cells(kind, tmp_path):
     assert frame.index[-1] == "at-peer.salun.mean_delta"
     for cells, record in zip(rows, frame.to_dict("records"), strict=True):
         assert_row(head, cells, record, COLUMNS)
-    titles, *shown = report_rows(result.write_report(tmp_path / "report.html"))
-    for k, title in enumerate(head[1:], start=1):
-        place = titles.index(title.removesuffix(" (%)"))
-        for printed, reported in zip(rows, shown, strict=False):
-            cell = reported[place].strip().removesuffix(" %")
-            # A badge's edge takes the place of the comma.
-            assert ("" if cell == "-" else cell) == printed[k].replace(", ε", " ε")
+    assert report_rows(result.write_report(tmp_path / "report.html")) == [head, *rows]
 
 
 @pytest.mark.matrix(cover=(), also=["class-2"])
@@ -118,7 +115,7 @@ def test_all_outputs_of_a_study_have_the_printed_cells(kind, axes, tmp_path):
         for cells, record in zip(rows, frame.to_dict("records"), strict=True):
             assert_row(head, cells, record, COLUMNS)
     reported = report_rows(dfl.write_report(result.view, tmp_path / "report.html"))
-    assert all(row in reported for row in (head, *rows))
+    assert reported == [head, *rows]
     plotted = set(dfl.plot(result, "comparison", size=12).frame()["metric"])
     assert any(name.startswith("mia-") for name in plotted)
     assert plotted <= {COLUMNS.get(title) for title in head}

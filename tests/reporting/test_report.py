@@ -70,11 +70,10 @@ def page():
 
 def test_the_sections_come_in_the_order_of_a_readers_questions(page):
     assert page.headings == [
-        "Spread of influence",
         "Forgetting at each peer",
-        "Accuracy and consensus",
-        "Gap to retraining and cost",
         "Guarantees",
+        "Spread of influence",
+        "Accuracy and consensus",
         "What this does not prove",
         "Forget request",
         "All measurements",
@@ -95,20 +94,15 @@ def test_every_figure_says_what_it_shows_in_numbers(page):
         "influence-heatmap",
         "accuracy",
         "consensus",
-        "final-accuracy",
-        "methods",
-        "forgotten",
     ]
     assert all(len(re.findall(r"\d+", words)) > 2 for words in page.figures.values())
 
 
 def test_no_figure_marks_a_heuristic_result_like_a_certified_one(page):
-    for name in ("final-accuracy", "methods", "forgotten"):
-        marks = [trace["marker"] for trace in page.data[name]["data"]]
-        marks = [mark for mark in marks if mark["color"] != "var(--ink)"]
-        certified, heuristic, unclaimed = marks
-        assert certified["color"] == certified["line"]["color"]
-        assert heuristic["color"] == unclaimed["color"] == "var(--paper)"  # hollow
+    marks = [trace["marker"] for trace in page.data["consensus"]["data"][1:]]
+    certified, heuristic, unclaimed = marks
+    assert certified["color"] == certified["line"]["color"]
+    assert heuristic["color"] == unclaimed["color"] == "var(--paper)"  # hollow
 
 
 def test_equal_runs_give_equal_pages():
@@ -125,10 +119,8 @@ def test_the_page_opens_with_the_headline_and_the_rows_of_the_comparison():
     assert sentence[1:] in "".join(Page(top).words)
     assert table.rows[0].method == "before"
     for row in table.rows:
-        scores = (
-            column.format_value(row.scores[column.metric]) for column in table.columns
-        )
-        assert " ".join([row.method, *scores]) in Page(top).text
+        scores = (row.text(column) for column in table.columns)
+        assert " ".join([row.name, *scores]) in Page(top).text
 
 
 def test_a_protocols_note_stands_under_the_comparison():
@@ -177,7 +169,7 @@ def test_the_certificate_is_told_with_constants_exposure_and_ledger(page):
         "strong convexity 0.01 proven held the l2 term",
         "standard deviation 0.00377, for a sensitivity of at most 0.00101 (simulated)",
         "before/after: model released at round 30",
-        "peer:1 - peer:0, peer:2 30 0 1 0.4345",
+        "1 - 0, 2 30 0 1 0.4345",
         "0.4345",  # epsilon of mu = 0.125 at 1e-5 is 0.43442: rounded up
     ):
         assert words in page.text, words
@@ -292,14 +284,6 @@ def test_a_request_to_several_peers_names_them_and_not_one_of_them():
     assert owners > 1
     assert f"class 1 at {owners} peers" in page.text
     assert f"{owners} of 4 peers; influence figures start with peer" in page.text
-
-
-def test_consensus_has_ticks_that_do_not_depend_on_its_height():
-    # Else plotly may change ticks and margins in turns, and says so in the console.
-    page = Page(report_page(ResultsView.of(made_run(n=4))))
-    axis = page.data["consensus"]["layout"]["yaxis"]
-    assert axis["rangemode"] == "tozero"
-    assert axis["nticks"] == 6
 
 
 @pytest.mark.parametrize("peer", [0, 3])

@@ -31,9 +31,8 @@ class Chart:
 
     A string ``"var(--name)"`` anywhere in ``data`` or ``layout`` refers to a colour of
     the style sheet (``ink``, ``soft``, ``line``, ``paper``, ``certified``,
-    ``conditional``, ``exact``, ``heuristic``, ``bad``, ``good``, ``orange``, ``plum``)
-    and follows the theme. User-supplied strings must be escaped with
-    ``escape_for_plotly``.
+    ``conditional``, ``exact``, ``heuristic``, ``bad``, ``good``, ``orange``) and
+    follows the theme. Users' strings must be escaped with ``escape_for_plotly``.
 
     Attributes:
         name: Element id, unique in the document, ``[a-z][a-z0-9-]*``.
@@ -98,7 +97,7 @@ def in_panels(
     """Return the part of a layout that makes ``page.js`` draw a grid of panels.
 
     A trace names the index of its panel under ``panel``. Each title stands above
-    ``each`` panels. All have the same scale, unless each has an entry in ``yaxes``.
+    ``each`` panels. All have the same axes, unless each has an entry in ``yaxes``.
     """
     titles = [validate.strip_control_chars(title) for title in titles]
     return {"panels": {"titles": titles, "each": each, "yaxes": list(yaxes)}}
@@ -131,33 +130,24 @@ def plotly_lines(*lines: str) -> str:
 def select_element(
     texts: Mapping[Any, str], chosen: object = None, **attributes: str
 ) -> Html:
-    """Return a drop-down menu, given the text of each value."""
+    """Return a drop-down menu, given the text of each value.
+
+    A browser must not restore its choice after a visit elsewhere, since the figures
+    start again from ``chosen``.
+    """
     options = (
         h.tag(
             "option", text, value=value, **{"selected": ""} if value == chosen else {}
         )
         for value, text in texts.items()
     )
-    return h.tag("select", *options, **attributes)
+    return h.tag("select", *options, autocomplete="off", **attributes)
 
 
 def round_for_json(values: ArrayLike, digits: int = 5) -> list[float | None]:
     """Round values for a figure's data; non-finite values become None."""
     flat = np.asarray(values, dtype=np.float64).tolist()
     return [float(f"{v:.{digits}g}") if math.isfinite(v) else None for v in flat]
-
-
-def log_axis(low: float, high: float) -> dict[str, Any]:
-    """Return a logarithmic axis with readable ticks: 1, 2, 5, or powers of ten."""
-    steps = (1, 2, 5) if high / low < 300 else (1,)
-    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    ticks = [float(f"{step}e{power}") for power in powers for step in steps]
-    return {
-        "type": "log",
-        "tickvals": [tick for tick in ticks if low <= tick <= high],
-        "tickformat": "~s" if low >= 1 else "~g",
-        "range": [round(math.log10(low), 4), round(math.log10(high), 4)],
-    }
 
 
 def document_without_scripts(title: str, body: Html) -> str:
@@ -174,7 +164,7 @@ def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
     """
     drawn = _CHART in body
     plotly = [_plotly_source()] if drawn else []
-    sources = [*plotly, read_asset("page.js"), *scripts]
+    sources = [*plotly, read_asset("page.js"), read_asset("tables.js"), *scripts]
     sources = [source.replace("\r\n", "\n") for source in sources]
     if drawn:
         body = h.join(h.tag("noscript", h.tag("p", _NO_SCRIPT, class_="soft")), body)
@@ -208,7 +198,7 @@ def _table_of_contents(body: Html) -> Html:
 
 _NO_SCRIPT = (
     "Scripts are disabled in this browser: figures are replaced by their "
-    "descriptions, and tables cannot be sorted."
+    "descriptions, and tables cannot be sorted or downloaded."
 )
 
 

@@ -2,7 +2,6 @@
 
 import numpy as np
 
-from dfl_unlearn import __version__
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.reporting.html.document import (
@@ -13,12 +12,19 @@ from dfl_unlearn.reporting.html.document import (
     escape_for_plotly,
     read_asset,
 )
-from dfl_unlearn.reporting.html.plotly_traces import axis, curve, marker_trace
+from dfl_unlearn.reporting.html.plotly_traces import (
+    axis,
+    curve,
+    extent,
+    marker_trace,
+    widen_hidden,
+)
 from dfl_unlearn.reporting.html.runs import influence_charts
 from dfl_unlearn.reporting.html.runs.influence_of_selected_peer import MEASURES
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
+from dfl_unlearn.reporting.html.text_formatting import footer
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     evenly_spaced_indices,
@@ -51,9 +57,7 @@ def app_page(view: AppView) -> str:
     body = h.join(
         h.tag("h1", f"{view.name}: {view.headline}"),
         h.tag("p", _lead_sentence(view), class_="lead"),
-        h.tag("div", h.table(caption, head, rows), class_="wrapping")
-        if rows
-        else Html(),
+        h.table(caption, head, rows) if rows else Html(),
         *(h.tag("p", note, class_="soft small") for note in notes),
         _influence_section(view),
         h.section("Metrics reported by the app", chart_row(*curves))
@@ -62,7 +66,7 @@ def app_page(view: AppView) -> str:
         h.section(
             "Settings", h.description_list((("seed", view.seed), *view.config.items()))
         ),
-        h.tag("footer", f"Written by dfl_unlearn {__version__}."),
+        footer(),
         between="\n",
     )
     scripts = [read_asset("peer.js"), read_asset("network.js")]
@@ -118,8 +122,8 @@ def _model_change_chart(view: AppView) -> Chart:
         alt=_lead_sentence(view),
         data=[bars | {"type": "bar", "opacity": 0.7}, marks],
         layout={
-            "xaxis": axis(f"hops from {who}", dtick=len(hops) // 12 + 1),
-            "yaxis": axis("parameter distance", rangemode="tozero"),
+            "xaxis": axis(f"hops from {who}", [-0.5, len(hops) - 0.5], "integer"),
+            "yaxis": axis("parameter distance", [0, *each.y]),
         },
         height=380,
         caption="Euclidean distance between a peer's models trained with and without "
@@ -140,12 +144,14 @@ def _metric_chart(view: AppView, phase: str, name: str, place: str) -> Chart:
         data.append(curve(Series(label, rounds + 1, mean), colour, ".4g", shown))
         ends.append(f"{mean[-1]:.3g} ({label})")
     whose = "the other peers" if view.measured else "the peers"
-    ticks = {"dtick": 1} if len(view.trace.rounds) <= 10 else {}
+    xaxis = axis("round", extent(data, "x"), "integer")
+    yaxis = axis(f"mean of {whose}", extent(data, "y"))
+    widen_hidden(data, xaxis, yaxis)
     return Chart(
         name=place,
         title=f"{_PHASES[phase]}: {name}",
         alt=f"{name} by round. Final value: {', '.join(ends) or 'none'}.",
         data=data,
-        layout={"xaxis": axis("round", **ticks), "yaxis": axis(f"mean of {whose}")},
+        layout={"xaxis": xaxis, "yaxis": yaxis},
         height=320,
     )

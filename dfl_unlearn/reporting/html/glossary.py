@@ -1,6 +1,7 @@
 """Glossary of the terms in certificates and metrics, shown where they are used."""
 
 import re
+from collections.abc import Iterable
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
@@ -147,3 +148,10 @@ def glossary_for(text: str) -> Html:
 def describe_metric(name: str) -> str:
     """Return a metric's description; "" if it is not registered."""
     return _METRICS.get(name) or (metrics.help(name) if name in metrics else "")
+
+
+def metric_definitions(names: Iterable[str]) -> Html:
+    """Return the folded descriptions of some metrics."""
+    meanings = {name: describe_metric(name) for name in sorted(names)}
+    known = h.description_list(pair for pair in meanings.items() if pair[1])
+    return h.collapsible("Metric definitions", known)

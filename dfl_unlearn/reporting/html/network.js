@@ -12,17 +12,18 @@ page.shareScale = ({ low, levels, band }) => ({
 });
 
 page.hooks.heatMap = function (place, spec) {
-  place.addEventListener("peer", () => {
-    if (!spec.extra) return;
+  const decode = function () {
     const { share, height, percent } = page.shareScale(spec.extra);
     const [map] = spec.data;
+    const { rounds } = spec.extra;
     const cells = [...page.bytes(spec.extra.cells)].map(share);
-    const width = cells.length / map.y.length;
-    const rows = map.y.map((_, k) => cells.slice(k * width, (k + 1) * width));
+    const rows = map.y.map((_, k) => cells.slice(k * rounds.length, (k + 1) * rounds.length));
     map.z = rows.map((row) => row.map(height));
-    map.customdata = rows.map((row) => row.map(percent));
-    map.hovertemplate = map.hovertemplate.replace(/customdata:[^}]*/, "customdata");
-  });
+    // plotly's own x is the middle of a cell, which would round to the next round.
+    map.text = rows.map((row) => row.map((value, k) => `round ${rounds[k]}: ${percent(value)}`));
+  };
+  place.addEventListener("peer", decode);
+  decode();
 };
 
 page.hooks.network = function (place, spec, redraw) {
@@ -39,7 +40,7 @@ page.hooks.network = function (place, spec, redraw) {
 
   const { share, height, percent } = page.shareScale(known);
   const isOwn = (source) => source === known.source;
-  // The requester's trace is the most accurate; lists use one measure for all peers.
+  // The requester's trace is the most accurate, but incoming influence needs one measure.
   const held = (source, peer) =>
     share(
       isOwn(source) && state.way === "out"
@@ -52,8 +53,7 @@ page.hooks.network = function (place, spec, redraw) {
       : known.pairsArrival[source][peer];
   const present = (peer) => rounds[state.frame] >= (known.joined?.[peer] ?? 0);
   const since = (round) => (round === null ? "never" : String(round));
-  const name = (peer) => known.names[peer];
-  const Name = (peer) => `P${known.names[peer].slice(1)}`;
+  const name = (peer) => `peer ${known.names[peer]}`;
   const effective = (values) => {
     const total = values.reduce((sum, value) => sum + value, 0);
     if (total === 0) return 0;
@@ -61,85 +61,40 @@ page.hooks.network = function (place, spec, redraw) {
       (sum, value) => sum + (value ? (value / total) * Math.log(value / total) : 0), 0));
   };
 
-  function list(way) {
-    const kept = state.way;
-    state.way = way;
-    const rows = [];
-    for (let other = 0; other < n; other++) {
-      if (other === state.peer || !present(other)) continue;
-      const [source, peer] = way === "out" ? [state.peer, other] : [other, state.peer];
-      rows.push({ other, share: held(source, peer), since: arrival(source, peer) });
-    }
-    state.way = kept;
-    rows.sort((a, b) => b.share - a.share || a.other - b.other);
-    return rows;
-  }
-
-  function table(way) {
-    const rows = list(way);
+  // Fills the table of all peers, given their fractions and their rounds of arrival.
+  function listPeers(values, arrivals) {
+    const table = figure.querySelector("table");
+    const others = [...values.keys()].filter((peer) => peer !== state.peer && present(peer));
     const now = rounds[state.frame];
-    const reached = rows.filter((row) => row.since !== null && row.since <= now);
-    const table = document.createElement("table");
-    table.className = way;
-    table.createCaption().textContent =
-      way === "out"
-        ? `${Name(state.peer)} has reached ${reached.length} of ${rows.length} others`
-        : `${Name(state.peer)} has been reached by ${reached.length} of ${rows.length} others`;
-    const head = table.createTHead().insertRow();
-    for (const text of [way === "out" ? "peer" : "source", "fraction", "reached in round"]) {
-      const cell = document.createElement("th");
-      cell.scope = "col";
-      cell.textContent = text;
-      head.append(cell);
+    const reached = others.filter((peer) => (arrivals[peer] ?? Infinity) <= now).length;
+    const isOut = state.way === "out";
+    const measured = isOut && isOwn(state.peer) ? known.ownMeasured : known.pairsMeasured;
+    table.caption.textContent =
+      `By round ${now}, ${name(state.peer)} has ${isOut ? "reached" : "been reached by"} ` +
+      `${reached} of ${others.length} others. The fractions are based on ${measured}.`;
+    const number = function (row, textContent, value) {
+      const cell = Object.assign(row.insertCell(), { className: "n" });
+      cell.append(value === null ? textContent : page.element("data", { textContent, value }));
+    };
+    table.tBodies[0].replaceChildren();
+    for (const peer of [state.peer, ...others.sort((a, b) => values[b] - values[a])]) {
+      const row = table.tBodies[0].insertRow();
+      row.insertCell().textContent = known.names[peer];
+      number(row, percent(values[peer]), Number(values[peer].toPrecision(2)));
+      number(row, since(arrivals[peer]), arrivals[peer]);
     }
-    const body = table.createTBody();
-    for (const row of rows.filter((row) => row.share > 0).slice(0, 8)) {
-      const line = body.insertRow();
-      for (const text of [name(row.other), percent(row.share), since(row.since)])
-        line.insertCell().textContent = text;
-    }
-    return table;
-  }
-
-  function tellPeers() {
-    const box = find("peers");
-    if (!present(state.peer)) {
-      const words = document.createElement("p");
-      words.textContent = `${Name(state.peer)} joins after round ${known.joined[state.peer]}.`;
-      box.replaceChildren(words);
-      return;
-    }
-    if (pairs) {
-      const words = document.createElement("p");
-      words.className = "soft";
-      const measured = isOwn(state.peer) ? known.ownMeasured : known.pairsMeasured;
-      const same = measured === known.pairsMeasured;
-      words.textContent =
-        `First table: the peers most influenced by ${name(state.peer)}, based on ${measured}. ` +
-        `Second table: the peers that influence it most` +
-        (same ? "." : `, based on a different measure: ${known.pairsMeasured}.`);
-      box.replaceChildren(table("out"), table("in"), words);
-      return;
-    }
-    const words = document.createElement("p");
-    const value = own[state.frame * n + state.peer];
-    words.textContent = isOwn(state.peer)
-      ? `${Name(state.peer)} keeps ${percent(share(value))} of its influence.`
-      : `${Name(state.peer)} holds ${percent(share(value))} of ${name(known.source)}'s ` +
-        `influence; reached in round: ${since(known.ownArrival[state.peer])}.`;
-    box.replaceChildren(words);
+    table.dispatchEvent(new Event("arrange"));
   }
 
   // Names the selected peer and the most affected ones, unless all peers are named.
   function labels(centre, values) {
-    if (spec.data.some((trace) => trace.name === "names")) return [];
+    if (peers.mode === "markers+text" || spec.data.some((trace) => trace.name === "names")) return [];
     const most = [...values.keys()]
       .filter((peer) => peer !== centre && values[peer] > 0)
       .sort((a, b) => values[b] - values[a] || a - b);
     const taken = [];
     return [centre, ...most.slice(0, 5)].flatMap((peer) => {
-      const text = /\((.*)\)$/.exec(name(peer))?.[1] ?? (peers.text ? "" : String(peer));
-      if (!text) return [];
+      const text = known.names[peer];
       const short = text.length > 24 ? `${text.slice(0, 23)}…` : text;
       const [x, y, reach] = [unit * peers.x[peer], unit * peers.y[peer], 3.3 * short.length + 3];
       let best = { cost: Infinity };
@@ -166,9 +121,10 @@ page.hooks.network = function (place, spec, redraw) {
 
   function show() {
     const all = [...Array(n).keys()];
-    const centre = pairs ? state.peer : known.source;
-    const values = all.map((other) =>
-      state.way === "out" ? held(centre, other) : held(other, centre));
+    const centre = state.peer;
+    const ends = all.map((other) => (state.way === "out" ? [centre, other] : [other, centre]));
+    const values = ends.map((pair) => held(...pair));
+    const arrivals = ends.map((pair) => arrival(...pair));
     const whom = page.escape(name(centre));
     const levels = values.map((value, peer) => (present(peer) ? height(value) : known.absentColour));
     const dark = (level) => level !== known.band && level > 0.5 * Math.log10(known.low);
@@ -176,19 +132,15 @@ page.hooks.network = function (place, spec, redraw) {
     peers.textfont.color = levels.map((level) =>
       level === known.band ? "var(--ink)" : dark(level) ? "#ffffff" : "#1c2128");
     peers.hovertext = all.map((other) => {
-      const [from, to] = state.way === "out" ? [centre, other] : [other, centre];
       const first = `<b>${page.escape(name(other))}</b><br>`;
       if (!present(other)) return `${first}not yet joined`;
-      return state.way === "out"
-        ? `${first}holds ${percent(values[other])} of ${whom}'s influence` +
-            `<br>reached in round: ${since(arrival(from, to))}`
-        : `${first}${whom} holds ${percent(values[other])} of its influence` +
-            `<br>reached in round: ${since(arrival(from, to))}`;
+      const part = percent(values[other]);
+      const holds = state.way === "out" ? `holds ${part} of ${whom}'s` : `${whom} holds ${part} of its`;
+      return `${first}${holds} influence<br>reached in round: ${since(arrivals[other])}`;
     });
-    const marked = centre;
     spec.layout.annotations = labels(centre, values);
-    ring.x = [peers.x[marked]];
-    ring.y = [peers.y[marked]];
+    ring.x = [peers.x[centre]];
+    ring.y = [peers.y[centre]];
     const count = all.filter(present).length;
     const where =
       state.way === "out"
@@ -198,7 +150,7 @@ page.hooks.network = function (place, spec, redraw) {
     find("now").textContent = text;
     find("round").value = state.frame;
     find("round").setAttribute("aria-valuetext", text);
-    tellPeers();
+    listPeers(values, arrivals);
     return redraw();
   }
 
@@ -217,24 +169,30 @@ page.hooks.network = function (place, spec, redraw) {
 
   // Nodes shrink until they do not overlap, but stay large enough to click.
   const corner = [spec.layout.xaxis.range[1], spec.layout.yaxis.range[1]];
-  const unit = Math.min((place.clientWidth - 10) / corner[0], (place.clientHeight - 90) / corner[1]) / 2;
+  const full = { mode: peers.mode, node: peers.marker.size, font: peers.textfont.size };
+  let unit; // pixels per unit of the positions
   let nearest = Infinity;
   for (let i = 0; i < Math.min(n, 2000); i++)
     for (let k = 0; k < i; k++)
       nearest = Math.min(nearest, Math.hypot(peers.x[i] - peers.x[k], peers.y[i] - peers.y[k]) || Infinity);
-  const fitting = Math.max(0.88 * unit * nearest, 4) / peers.marker.size;
-  const uncut = Math.max(0.3 * unit, 20) / (ring.marker.size + 3); // by the figure's edge
-  const scale = Math.min(1, place.clientWidth / 520, fitting, uncut);
-  if (scale * peers.marker.size < 10) Object.assign(peers, { mode: "markers", text: null });
-  peers.marker.size *= scale;
-  ring.marker.size *= scale;
-  peers.textfont.size *= Math.max(scale, 0.8);
+  function fit() {
+    unit = Math.min((place.clientWidth - 10) / corner[0], (place.clientHeight - 90) / corner[1]) / 2;
+    const fitting = Math.max(0.88 * unit * nearest, 4) / full.node;
+    const uncut = Math.max(0.3 * unit, 20) / (full.node + 12); // by the figure's edge
+    const scale = Math.min(1, place.clientWidth / 520, fitting, uncut);
+    peers.mode = scale * full.node < 10 ? "markers" : full.mode;
+    peers.marker.size = scale * full.node;
+    ring.marker.size = scale * (full.node + 9);
+    peers.textfont.size = Math.max(scale, 0.8) * full.font;
+    show();
+  }
+
   figure.querySelectorAll(".controls").forEach((part) => (part.hidden = false));
   place.addEventListener("peer", (event) => {
     state.peer = event.detail;
     show();
   });
-  find("way").addEventListener("change", (event) => {
+  find("way")?.addEventListener("change", (event) => {
     state.way = event.target.value;
     show();
   });
@@ -249,13 +207,11 @@ page.hooks.network = function (place, spec, redraw) {
     find("play").textContent = "Pause";
     step();
   });
-  show();
+  place.addEventListener("fit", fit);
+  fit();
   return () =>
     place.on("plotly_click", (event) => {
       const point = event.points.find((each) => each.data.name === "peers");
-      if (!point) return;
-      if (pairs) return page.choosePeer(point.pointNumber);
-      state.peer = point.pointNumber;
-      show();
+      if (point && pairs) page.choosePeer(point.pointNumber);
     });
 };

@@ -1,5 +1,5 @@
 "use strict";
-// Shared by all reports: draws figures in the theme's colours and makes tables sortable.
+// Shared by all reports: draws figures in the theme's colours, at the window's width.
 //
 // A figure is `<div class="chart" data-hook="...">` followed by its specification as
 // JSON. A string "var(--name)" anywhere in it refers to a colour of the style sheet.
@@ -23,6 +23,8 @@ page.resolve = function (value) {
     Object.entries(value).map(([key, inner]) => [key, page.resolve(inner)]),
   );
 };
+
+page.element = (tag, properties) => Object.assign(document.createElement(tag), properties);
 
 // plotly interprets some HTML tags in strings.
 page.escape = (text) =>
@@ -50,7 +52,7 @@ page.themed = function (layout) {
     plot_bgcolor: "rgba(0,0,0,0)",
     margin: { l: 55, r: 15, t: 15, b: 45 },
     dragmode: false,
-    autosize: true,
+    hovermode: "closest",
     legend: { orientation: "h", x: 0, y: -0.25, yanchor: "top" },
     ...own,
     font: { family: "system-ui, sans-serif", size: 12, color: "var(--ink)", ...own.font },
@@ -67,18 +69,18 @@ page.themed = function (layout) {
 page.inPanels = function (place, { data, layout: { panels, ...layout } }) {
   if (!panels) {
     place.style.height = "";
-    return { data: data.map(({ panel, ...trace }) => trace), layout };
+    return { data, layout: { ...layout, height: place.clientHeight } };
   }
   const { titles, each, yaxes } = panels;
   const count = titles.length * each;
-  const width = (layout.width ?? place.clientWidth) - 75;
-  const fit = Math.max(1, Math.min(count === 4 ? 2 : 3, count, Math.floor(width / 190)));
+  const width = layout.width - 90;
+  const fit = Math.max(1, Math.min(count === 4 ? 2 : 3, count, Math.floor(width / 270)));
   const columns = each === 1 ? fit : fit >= each ? each : 1;
   const rows = Math.ceil(count / columns);
   const wrap = (text) =>
     text.match(new RegExp(`\\S.{0,${Math.floor((width * Math.min(each, columns)) / columns / 8)}}(?=\\s|$)|\\S+`, "g")) ?? [];
   const above = 8 + 16 * Math.max(...titles.map((title) => wrap(title).length));
-  const [high, between, gap] = [200, 55, 70 / width];
+  const [high, between, gap] = [200, 60, 90 / width];
   const total = rows * (above + high + between) - between;
   const names = [...new Set(data.map((trace) => trace.name))];
   const longest = Math.max(0, ...names.map((name) => Math.min(name.length, 36)));
@@ -88,12 +90,11 @@ page.inPanels = function (place, { data, layout: { panels, ...layout } }) {
   for (let k = 0; k < count; k++) {
     const left = ((k % columns) * (1 + gap)) / columns;
     const top = 1 - (Math.floor(k / columns) * (above + high + between) + above) / total;
-    const shared = (axis) => (k && !yaxes.length ? { matches: axis } : {});
     const x = { domain: [left, Math.min(1, left + (1 + gap) / columns - gap)], anchor: `y${suffix(k)}` };
     const y = { domain: [Math.max(0, top - high / total), top], anchor: `x${suffix(k)}` };
     if (k % columns && !yaxes.length) y.title = { text: "" };
-    own[`xaxis${suffix(k)}`] = { ...layout.xaxis, ...x, ...shared("x"), automargin: false };
-    own[`yaxis${suffix(k)}`] = { ...layout.yaxis, ...yaxes[k], ...y, ...shared("y"), automargin: false };
+    own[`xaxis${suffix(k)}`] = { ...layout.xaxis, ...x, automargin: false };
+    own[`yaxis${suffix(k)}`] = { ...layout.yaxis, ...yaxes[k], ...y, automargin: false };
     if (k % each === 0)
       own.annotations.push({
         text: `<b>${wrap(titles[k / each]).map(page.escape).join("<br>")}</b>`, align: "left", showarrow: false,
@@ -108,18 +109,17 @@ page.inPanels = function (place, { data, layout: { panels, ...layout } }) {
       legendgroup: trace.name, showlegend: !seen.has(trace.name) && !!seen.add(trace.name),
     })),
     layout: {
-      ...layout, ...own, height: total + legend + 80, margin: { l: 60, r: 15, t: legend + 25, b: 55 },
+      ...layout, ...own, height: total + legend + 80, margin: { l: 75, r: 15, t: legend + 25, b: 55 },
       legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom", traceorder: "normal" },
     },
   };
 };
 
-page.draw = function (place, spec) {
-  const { data, layout } = page.inPanels(place, spec);
-  return Plotly.react(place, page.resolve(data), page.themed(layout), {
-    displayModeBar: false,
-    responsive: true,
-  });
+page.draw = function (place, spec, width = place.clientWidth) {
+  const { data, layout } = page.inPanels(place, { ...spec, layout: { ...spec.layout, width } });
+  // A marker at 0 % lies on its axis.
+  const unclipped = data.map((trace) => ({ ...trace, cliponaxis: false }));
+  return Plotly.react(place, page.resolve(unclipped), page.themed(layout), { displayModeBar: false });
 };
 
 page.start = async function () {
@@ -135,6 +135,15 @@ page.start = async function () {
     ready = true;
     await page.draw(place, spec);
     then?.();
+    let width = place.clientWidth;
+    new ResizeObserver(() =>
+      requestAnimationFrame(() => {
+        if (width === place.clientWidth || page.printing) return;
+        width = place.clientWidth;
+        place.dispatchEvent(new Event("fit"));
+        page.draw(place, spec);
+      }),
+    ).observe(place);
     performance.mark(place.id); // read by benchmarks/page.py
     await new Promise((resolve) => setTimeout(resolve)); // keeps the page responsive
   }
@@ -151,9 +160,7 @@ page.dark = () => {
 };
 
 page.addThemeButton = function () {
-  const button = document.createElement("button");
-  button.className = "button theme";
-  button.type = "button";
+  const button = page.element("button", { className: "button theme", type: "button" });
   const name = () => (button.textContent = page.dark() ? "Light theme" : "Dark theme");
   button.addEventListener("click", () => {
     document.documentElement.dataset.theme = page.dark() ? "light" : "dark";
@@ -179,11 +186,8 @@ page.fitToPaper = function (printing) {
     document.documentElement.dataset.theme = "light";
   } else if (page.before) document.documentElement.dataset.theme = page.before;
   else delete document.documentElement.dataset.theme;
-  page.charts.forEach((spec, place) => {
-    const layout = printing ? { ...spec.layout, width, autosize: false } : spec.layout;
-    page.draw(place, { ...spec, layout });
-    if (!printing) Plotly.Plots.resize(place);
-  });
+  page.printing = printing;
+  page.charts.forEach((spec, place) => page.draw(place, spec, printing ? width : undefined));
 };
 
 // --- contents -----------------------------------------------------------------------
@@ -201,60 +205,9 @@ page.markContents = function () {
   mark();
 };
 
-// --- tables -------------------------------------------------------------------------
-
-page.NUMBER = /^[+\u2212-]?(\d[\d,]*\.?\d*|\.\d+)(e[+-]?\d+)?/i;
-
-page.cell = function (row, column) {
-  const cell = row.cells[column];
-  return (cell.dataset.value ?? cell.textContent).trim();
-};
-
-page.number = function (text) {
-  const found = page.NUMBER.exec(text);
-  if (!found) return NaN;
-  const unit = { " kB": 1e3, " MB": 1e6, " GB": 1e9 }[text.slice(-3)] ?? 1;
-  return unit * parseFloat(found[0].replaceAll(",", "").replace("\u2212", "-"));
-};
-
-page.sort = function (table, column, descending) {
-  const body = table.tBodies[0];
-  const rows = [...body.rows].map((row) => ({ row, text: page.cell(row, column) }));
-  const blank = ({ text }) => text === "" || text === "-" || text === "not measured";
-  const full = rows.filter((entry) => !blank(entry));
-  const numeric = full.every(({ text }) => page.NUMBER.test(text));
-  const compare = numeric
-    ? (a, b) => page.number(a.text) - page.number(b.text)
-    : (a, b) => a.text.localeCompare(b.text, "en", { numeric: true });
-  full.sort((a, b) => (descending ? -1 : 1) * compare(a, b));
-  body.append(...[...full, ...rows.filter(blank)].map(({ row }) => row));
-};
-
-page.makeSortable = function (table) {
-  const heads = [...table.tHead.rows[0].cells];
-  heads.forEach((head, column) => {
-    if (head.textContent.trim() === "") return;
-    const button = document.createElement("button");
-    button.type = "button";
-    button.append(...head.childNodes);
-    head.append(button);
-    head.setAttribute("aria-sort", "none");
-    button.addEventListener("click", () => {
-      const descending = head.getAttribute("aria-sort") === "ascending";
-      for (const other of heads)
-        if (other.hasAttribute("aria-sort")) other.setAttribute("aria-sort", "none");
-      head.setAttribute("aria-sort", descending ? "descending" : "ascending");
-      page.sort(table, column, descending);
-    });
-  });
-};
-
 window.page = page;
 document.addEventListener("DOMContentLoaded", () => {
   page.addThemeButton();
-  document.querySelectorAll("table").forEach((table) => {
-    if (table.tHead && table.tBodies.length) page.makeSortable(table);
-  });
   window.addEventListener("beforeprint", () => page.fitToPaper(true));
   window.addEventListener("afterprint", () => page.fitToPaper(false));
   page.markContents();

@@ -1,18 +1,17 @@
 """Conversion of curves, ranges and certificate statuses to plotly traces."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dfl_unlearn._core.wording import truncated
+import numpy as np
+from numpy.typing import ArrayLike
+
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
-from dfl_unlearn.reporting.html.document import (
-    escape_for_plotly,
-    plotly_lines,
-    round_for_json,
-)
+from dfl_unlearn.reporting.html.document import escape_for_plotly, round_for_json
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    Floats,
     Integers,
-    PeerRange,
     Series,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
@@ -20,10 +19,11 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     fill_opacity,
 )
+from dfl_unlearn.reporting.scales.overlap import covering_curves
+from dfl_unlearn.reporting.scales.ticks import axis_ticks, share_limits
 
 Trace = dict[str, Any]
 
-_LETTERS = 28  # longer labels leave no room for the figure on a phone
 FILLS = (
     "Colour and shape identify the method. A solid marker is exact or certified, a "
     "pale one rests on assumptions that this program could not prove or covers less "
@@ -31,9 +31,97 @@ FILLS = (
 )
 
 
-def axis(title: str, **more: Any) -> dict[str, Any]:
-    """Return an axis with a title."""
-    return {"title": {"text": escape_for_plotly(title)}, **more}
+def axis(
+    title: str,
+    values: ArrayLike,
+    unit: str = "",
+    *,
+    log: bool = False,
+    margin: float = 0.05,
+) -> dict[str, Any]:
+    """Return an axis that covers the values, with the ticks of printed figures.
+
+    It extends on either side by ``margin`` times the span of the values.
+    """
+    known = np.asarray(values, dtype=np.float64)
+    known = known[np.isfinite(known) & ((known > 0) | (not log))]
+    ends = np.array([known.min(), known.max()] if known.size else [0.1, 1.0])
+    least, greatest = np.log10(ends) if log else ends
+    room = margin * (greatest - least)
+    if math.isclose(least, greatest, rel_tol=1e-6):
+        room = 1 if log or unit == "integer" else 0.02 * abs(least) or 0.01
+    limits = np.array([least - room, greatest + room])
+    limits = 10**limits if log else limits
+    if unit == "fraction":
+        limits = limits.clip(*share_limits(*ends))
+    ticks = axis_ticks(limits[0], limits[1], unit, log=log, most=7)
+    return {
+        "title": {"text": escape_for_plotly(title)},
+        "type": "log" if log else "linear",
+        "range": round_for_json(np.log10(limits) if log else limits, 9),
+        "tickvals": list(ticks),
+        "ticktext": list(ticks.values()),
+    }
+
+
+def extent(data: Sequence[Trace], along: str) -> Floats:
+    """Return the traces' ``x`` or ``y`` values and the ends of their error bars."""
+    parts = [np.empty(0)]
+    for trace in data:
+        values = np.array(trace[along], dtype=np.float64)
+        parts.append(values)
+        if bars := trace.get(f"error_{along}"):
+            parts.append(values + np.array(bars["array"], dtype=np.float64))
+            parts.append(values - np.array(bars["arrayminus"], dtype=np.float64))
+    ends = np.concatenate(parts)
+    return ends[np.isfinite(ends)]
+
+
+def error_bars(means: Any, spreads: Any, colour: str, unit: str = "") -> dict[str, Any]:
+    """Return bars of one standard deviation; those of a share end at 0 and 1."""
+    mean, spread = (np.array(x, dtype=np.float64) for x in (means, spreads))
+    ends = np.array([mean - spread, mean + spread])
+    if unit == "fraction":
+        ends = ends.clip(*share_limits(mean.min(), mean.max()))
+    below, above = round_for_json(mean - ends[0]), round_for_json(ends[1] - mean)
+    style = {"color": colour, "thickness": 0.9, "width": 2}
+    return {"array": above, "arrayminus": below, **style}
+
+
+def widen_hidden(
+    data: Sequence[Trace], xaxis: Mapping[str, Any], yaxis: Mapping[str, Any]
+) -> None:
+    """Widen the lines and enlarge the markers that later ones would hide."""
+    for joined, part, size in ((True, "line", "width"), (False, "marker", "size")):
+        traces, curves = [], []
+        for trace in (trace for trace in data if part in trace):
+            x, y = _relative(trace["x"], xaxis), _relative(trace["y"], yaxis)
+            points = np.stack([x, y], axis=1)[np.isfinite(x) & np.isfinite(y)]
+            if len(points):
+                traces.append(trace)
+                curves.append(points)
+        covering = covering_curves(curves, joined=joined)
+        for trace, above in reversed(list(zip(traces, covering, strict=True))):
+            covers = [traces[k][part] for k in above]
+            if covers:
+                widest = max(cover[size] for cover in covers)
+                trace[part][size] = widest + (3 if joined else 5)
+            # Variants of one protocol have the same colour.
+            colour = trace[part]["color"]
+            for cover in covers if colour.startswith("#") else ():
+                if cover["color"] == colour and joined:
+                    trace[part]["color"] = f"{colour}55"
+                elif cover["color"] == colour:
+                    cover["line"] = {"width": 1, "color": "var(--paper)"}
+
+
+def _relative(values: ArrayLike, along: Mapping[str, Any]) -> Floats:
+    """Return values as fractions of an axis's length."""
+    places = np.array(values, dtype=np.float64)
+    if along["type"] == "log":
+        places = np.log10(np.where(places > 0, places, np.nan))
+    low, high = along["range"]
+    return np.asarray((places - low) / (high - low))
 
 
 def curve(
@@ -78,57 +166,15 @@ def reference_line(
     }
 
 
-def mean_with_range_whiskers(
-    value: PeerRange, along: str, *, at: int, style: MethodStyle | None, hover: str
-) -> Trace:
-    """Return a mean and its range ``along`` x or y, ``at`` a value of the other."""
-    marker = status_marker(value.claim, style)
-    return {
-        "type": "scatter",
-        "mode": "markers",
-        "name": escape_for_plotly(value.name),
-        along: round_for_json([value.mean]),
-        "y" if along == "x" else "x": [at],
-        f"error_{along}": {
-            "type": "data",
-            "symmetric": False,
-            "array": round_for_json([value.high - value.mean]),
-            "arrayminus": round_for_json([value.mean - value.low]),
-            "color": method_colour(style),
-            "thickness": 1.5,
-        },
-        "marker": marker,
-        "hovertemplate": f"<b>{escape_for_plotly(value.name)}</b>{hover}"
-        "<extra></extra>",
-    }
-
-
-def category_axis(names: Sequence[str]) -> dict[str, Any]:
-    """Return an axis with one row per name, top down; settings go on a second line."""
-    texts = []
-    for name in names:
-        lines = (truncated(line, _LETTERS) for line in name.split(" ", 1))
-        texts.append(plotly_lines(*lines))
-    return {
-        "tickvals": list(range(len(names))),
-        "ticktext": texts,
-        "range": [len(names) - 0.5, -0.5],
-        "tickfont": {"size": 11},
-        "zeroline": False,
-    }
-
-
-def method_colour(style: MethodStyle | None) -> str:
-    """Return a method's colour; retraining and reference models follow the theme."""
-    return "var(--ink)" if style is None or style.colour == RETRAINED else style.colour
+def method_colour(style: MethodStyle) -> str:
+    """Return a method's colour; that of retraining follows the theme."""
+    return "var(--ink)" if style.colour == RETRAINED else style.colour
 
 
 def status_marker(
-    claim: GuaranteeStatement, style: MethodStyle | None, size: int = 11
+    claim: GuaranteeStatement, style: MethodStyle, size: int = 11
 ) -> dict[str, Any]:
-    """Return a method's marker, filled by its guarantee; None is a reference model."""
-    if style is None:
-        return {"color": "var(--ink)", "symbol": "line-ns-open", "size": 14}
+    """Return a method's marker, filled by its guarantee."""
     colour, opacity = method_colour(style), fill_opacity(claim)
     pale = f"{style.colour}{round(255 * opacity):02x}" if opacity else "var(--paper)"
     return {

@@ -1,8 +1,7 @@
 """Report section with the recovery curves of a run or a sweep."""
 
 from collections.abc import Sequence
-
-import numpy as np
+from itertools import chain
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
@@ -17,8 +16,11 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     FILLS,
     Trace,
     axis,
+    error_bars,
+    extent,
     method_colour,
     status_marker,
+    widen_hidden,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     evenly_spaced_indices,
@@ -54,27 +56,24 @@ def recovery_section(measured: Sequence[RecoveryPanel]) -> Html:
     if left := (len(every) - len(panels)) // each:
         words += f"{left} more settings are omitted; plot them with where=. "
     titles = metric_titles(panels)
-    yaxes = [
-        axis(
-            titles[panel.metric],
-            tickformat=".1~%",
-            nticks=6,
-            visible=bool(panel.lines),
-        )
-        for panel in panels
+    traces = [[_trace(x, panel.last_round) for x in panel.lines] for panel in panels]
+    xaxis = axis("recovery round", [0, *(p.last_round for p in panels)], "integer")
+    # The panels of a metric stand in one column, and share their scale.
+    scales = [
+        axis(titles[panel.metric], extent([*chain(*traces[k::each])], "y"), "fraction")
+        for k, panel in enumerate(panels[:each])
     ]
+    yaxes = scales * (len(panels) // each)
+    for own, yaxis in zip(traces, yaxes, strict=True):
+        widen_hidden(own, xaxis, yaxis)
     figure = Chart(
         name="recovery",
         title="Accuracy and forgetting after each recovery round",
         alt=_alt_text(panels[:each]),
-        data=[
-            _trace(line, panel.last_round) | {"panel": k}
-            for k, panel in enumerate(panels)
-            for line in panel.lines
-        ],
-        layout={"xaxis": axis("recovery round"), "hovermode": "closest"}
+        data=[trace | {"panel": k} for k, own in enumerate(traces) for trace in own],
+        layout={"xaxis": xaxis}
         | in_panels([p.setting for p in panels[::each]], each=each, yaxes=yaxes),
-        caption=f"{words}{FILLS} Click a name to hide it.",
+        caption=words + FILLS,
     )
     return h.section("Recovery", chart(figure))
 
@@ -96,13 +95,7 @@ def _trace(line: RecoveryLine, end: int) -> Trace:
     }
     if line.seeds > 1:
         mean, spread = line.mean[rows], line.spread[rows]
-        trace["error_y"] = {
-            "array": round_for_json(np.minimum(spread, 1 - mean), 3),
-            "arrayminus": round_for_json(np.minimum(spread, mean), 3),
-            "color": colour,
-            "thickness": 0.7,
-            "width": 0,
-        }
+        trace["error_y"] = error_bars(mean, spread, colour, "fraction")
     return trace
 
 

@@ -9,7 +9,6 @@ from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.runs import (
     certificates,
     correction_dilution,
-    gap_and_cost,
     headline_and_comparison,
     influence_of_selected_peer,
     pairwise_privacy,
@@ -30,35 +29,19 @@ def run_page(
     """Return the HTML report of a run; equal runs give equal reports.
 
     Empty sections are omitted. Each additional run in ``also`` gets a short section.
-    After an opening in ``also``, the results come in the order in which they arose:
-    the spread of influence, the comparison of the protocols, and their guarantees.
     """
     examples = list(map(headline_and_comparison.rendered, also))
-    opening, after_comparison, end = (
-        [one.html for one in examples if one.place == place]
-        for place in ("opening", "after_comparison", "end")
-    )
-    spread, curves = influence_of_selected_peer.influence_sections(
-        view, split=bool(opening)
-    )
-    guarantees = certificates.guarantees_section(view)
-    pictures = unlearning.pictures_section(view)
-    forgetting = unlearning.unlearning_section(view)
-    if opening:
-        comparison = headline_and_comparison.result_section(view)
-        first = [*opening, spread, comparison, pictures, forgetting, guarantees]
-        first += [*after_comparison, curves]
-    else:
-        first = [headline_and_comparison.result_header(view), *after_comparison]
-        first += [pictures, spread, forgetting]
+    opening = h.join(*(one.html for one in examples if one.opens))
     sections = (
-        *first,
+        headline_and_comparison.result_header(view, opening),
+        unlearning.pictures_section(view),
+        unlearning.unlearning_section(view),
         request_and_metrics.graph_verification_section(view),
+        certificates.guarantees_section(view),
+        influence_of_selected_peer.influence_section(view),
         training.training_section(view),
-        gap_and_cost.gap_and_cost_section(view),
         recovery_section(recovery_of_outcomes(view)),
         correction_dilution.dilution_section(view),
-        h.Html() if opening else guarantees,
         certificates.peer_privacy_section(view),
         pairwise_privacy.pairwise_privacy_section(view),
         certificates.audit_section(view),
@@ -66,8 +49,8 @@ def run_page(
         request_and_metrics.request_section(view),
         request_and_metrics.before_after_metrics_section(view),
         settings.settings_section(view),
-        *end,
-        settings.footer(),
+        *(one.html for one in examples if not one.opens),
+        wording.footer(),
     )
     return document(
         f"dfl_unlearn: {wording.run_name(view)}",

@@ -1,27 +1,29 @@
 """HTML report of a sweep: results, their variation, and how to reproduce them.
 
-The file is self-contained. It shows a figure, the table of methods, further figures,
-configuration, progress, all results and limitations, in this order. Every number is a
-summary over seeds and is shown with its certificate's status. A result without a
-guarantee never looks like a certified one.
+It shows the table of results, then figures, the configuration, the cases and the
+limitations. Every number is a summary over seeds and is shown with its certificate's
+status. A result without a guarantee never looks like a certified one.
 """
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import dfl_unlearn
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.html.document import chart, document, read_asset
-from dfl_unlearn.reporting.html.glossary import PRIVACY, describe_metric, glossary_for
+from dfl_unlearn.reporting.html.glossary import PRIVACY
+from dfl_unlearn.reporting.html.preferred_protocol import recommendation
 from dfl_unlearn.reporting.html.recovery import recovery_section
-from dfl_unlearn.reporting.html.sweeps.explorer import explorer_figures
+from dfl_unlearn.reporting.html.result_table import result_table
+from dfl_unlearn.reporting.html.sweeps.cases import cases_section, truncate_message
+from dfl_unlearn.reporting.html.sweeps.explorer import explorer_chart
 from dfl_unlearn.reporting.html.sweeps.gap_and_cost import gap_and_cost_chart
 from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
     spread_vs_spectral_gap_chart,
@@ -31,16 +33,12 @@ from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import (
 )
 from dfl_unlearn.reporting.html.sweeps.summary_text import (
     describe_progress,
-    describe_result,
+    describe_range,
+    different_observers_warning,
     epsilon_was_swept,
 )
-from dfl_unlearn.reporting.html.sweeps.tables import (
-    cases_table,
-    failures_table,
-    methods_table,
-    summary_table,
-)
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
@@ -50,11 +48,9 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
-from dfl_unlearn.reporting.results.sweep_cases import shown, without_ids
+from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, shown, without_ids
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
-MOST_BYTES = 3_000_000
-"""Size limit of the report without plotly (1.5 MB); the total stays below 5 MB."""
 _MOST_VALUES = 40  # listed per axis
 _LIMITS = (
     "selection bias: choosing a setting by its test accuracy uses the test data, so "
@@ -74,49 +70,53 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     panels, networks = utility_vs_epsilon_panels(sweep), spectral_gap_panels(sweep)
     panels = panels if epsilon_was_swept(sweep, panels) else ()
     table = BenchmarkTable.of(view)
-    figures = [
+    figures = (
         privacy_utility_chart(sweep, panels),
         spread_vs_spectral_gap_chart(networks),
         gap_and_cost_chart(table),
-    ]
-    words = describe_result(sweep, table, networks)
-    drawn, explorer = [chart(one) for one in figures if one], explorer_figures(sweep)
-    if not drawn:  # the explorer suits any sweep with a result
-        drawn, explorer = explorer[:1], explorer[1:]
-    before = h.join(
-        h.tag("h1", f"Sweep {view.name}"),
-        *drawn[:1],
-        _result_summary(sweep, words),
-        methods_table(table),
-        h.tag("p", PRIVACY, class_="soft small") if figures[0] else Html(),
-        glossary_for(" ".join((*words, *sweep.axis_names))),
-        *drawn[1:],
+    )
+    drawn, explorer = [chart(one) for one in figures if one], explorer_chart(sweep)
+    observers = different_observers_warning(sweep)
+    body = h.join(
+        _header(sweep, table),
+        h.tag("p", f"{PRIVACY} {observers}", class_="soft small")
+        if figures[0] or observers
+        else Html(),
+        h.section("Figures", *drawn) if drawn else Html(),
         recovery_section(recovery_of_sweep(table)),
-        h.section("Explore", *explorer) if explorer else Html(),
+        h.section("Explore", chart(explorer)) if explorer else Html(),
         _configuration_section(sweep),
-        _progress_section(sweep),
+        cases_section(sweep, folder),
+        _limitations_section(sweep),
+        footer(),
         between="\n",
     )
-    cases = h.section("Cases", cases_table(sweep, folder))
-    meanings = _metric_definitions(sweep)
-    room = MOST_BYTES - len(before) - len(cases) - len(meanings)
-    numbers = h.section("All results", summary_table(sweep, room=room), meanings)
-    body = h.join(before, numbers, cases, _limitations_section(sweep), between="\n")
     script = read_asset("sweep.js")
     return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
 
 
-def _result_summary(sweep: SweepLines, words: Sequence[str]) -> Html:
+def _header(sweep: SweepLines, table: BenchmarkTable) -> Html:
+    """Return what was forgotten, the sweep's progress, and the table of results."""
     asked = Counter(sweep.points_by_case.values()).values()
     fewest, seeds = min(asked, default=0), max(asked, default=0)
     several = f"{seeds} seeds" if fewest == seeds else f"{fewest} to {seeds} seeds"
     if seeds == 1:
         several = "a single seed, which says nothing about the variation of the results"
     progress = f"{describe_progress(sweep)} Each point was configured with {several}."
-    return h.join(
-        h.tag("p", words[0], class_="lead"),
-        h.tag("p", " ".join(words[1:]), class_="small") if words[1:] else Html(),
-        h.tag("p", progress, class_="soft small"),
+    title = f"Sweep {sweep.view.name}"
+    blocks, parts = side_by_side(table.blocks), []
+    has_results = any(row.runs for block in blocks for row in block.rows)
+    lead = describe_range(blocks) if has_results else "No case has results yet."
+    if blocks:
+        printed = table._text_table(printed=True)
+        printed = replace(printed, notes=[*map(truncate_message, printed.notes)])
+        if about := printed.heading or blocks[0].title * (len(blocks) == 1):
+            title, progress = as_sentence(about)[:-1], f"{title}. {progress}"
+        rows = [block.rows for block in blocks]
+        parts = [recommendation(rows), result_table(printed, rows)]
+    facts = h.tag("p", progress, class_="soft small")
+    return h.tag(
+        "header", h.tag("h1", title), facts, h.tag("p", lead, class_="lead"), *parts
     )
 
 
@@ -167,7 +167,7 @@ def _describe_sweep_mode(plan: Mapping[str, Any]) -> str:
 
 
 def _reproduction_block(plan: Mapping[str, Any]) -> Html:
-    """Return the configuration file and the command that reproduce the sweep."""
+    """Return the configuration, and a command if that alone repeats the sweep."""
     if "base" not in plan:
         return Html()
     plan = without_ids(plan, {})
@@ -179,37 +179,16 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
     name = plan["name"]
     # JSON keeps the order of the axes, whereas TOML puts lists of tables last.
     tables = {**plan["base"], "name": name, "sweep": {**asked, "axes": plan["axes"]}}
-    command = f"dfl-unlearn sweep {name}.json --name {name}"
+    text = h.text_block(json.dumps(tables, indent=2, ensure_ascii=False))
+    # A report hides the ids of records, and no file can hold objects or code.
+    needs_program = any(case.get("inputs") for case in plan["cases"])
+    if needs_program or HIDDEN_LIST in text:
+        return h.collapsible("Full configuration", text)
+    command = h.tag("code", f"dfl-unlearn sweep {name}.json --name {name}")
     return h.collapsible(
         "Full configuration, and how to run it again",
-        h.tag("p", f"Save this as {name}.json, then: ", h.tag("code", command)),
-        h.text_block(json.dumps(tables, indent=2, ensure_ascii=False)),
-    )
-
-
-def _progress_section(sweep: SweepLines) -> Html:
-    parts = [failures_table(sweep)]
-    unfinished = [c for c in sweep.view.cases if c.status in ("partial", "missing")]
-    if unfinished:
-        words = "Repeat the command to resume; completed cases are not run again."
-        parts.insert(0, h.tag("p", words))
-    known = [c.seconds for c in sweep.view.cases if c.status == "done" and c.seconds]
-    if known:
-        took = (
-            f"A completed case took {sum(known) / len(known):.2f} s on average and "
-            f"{max(known):.2f} s at most; the total was {sum(known):,.0f} s."
-        )
-        parts.insert(0, h.tag("p", took))
-    return h.section("Progress", h.tag("p", describe_progress(sweep)), *parts)
-
-
-def _metric_definitions(sweep: SweepLines) -> Html:
-    names = sorted({line.metric for line in sweep.lines})
-    known = [(name, meaning) for name in names if (meaning := describe_metric(name))]
-    return (
-        h.collapsible("Metric definitions", h.description_list(known))
-        if known
-        else Html()
+        h.tag("p", f"Save this as {name}.json, then: ", command),
+        text,
     )
 
 
@@ -223,9 +202,4 @@ def _limitations_section(sweep: SweepLines) -> Html:
     return h.section(
         "What this does not prove",
         h.bullet_list((*certificate_limitations(*sorted(modes)), *_LIMITS)),
-        h.tag(
-            "footer",
-            f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal sweep folders "
-            "give equal reports.",
-        ),
     )

@@ -2,12 +2,15 @@
 
 from collections.abc import Sequence
 
+from dfl_unlearn import __version__
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.results.run_view import ResultsView
+
+_MOST_NAMES = 16
 
 
 def guarantee_badge(claim: GuaranteeStatement) -> Html:
@@ -22,20 +25,9 @@ def format_epsilon_delta(certificate: Certificate) -> str:
     return f"ε = {round_up(certificate.epsilon):g}, δ = {round_up(certificate.delta):g}"
 
 
-def format_number(value: float | None, unit: str) -> str:
-    """Format a value: fractions as percentages, counts in full."""
-    if value is None:
-        return "-"
-    if unit == "fraction":
-        return f"{100 * value:.2f} %"
-    if float(value).is_integer() and abs(value) < 1e15:
-        return f"{value:,.0f}"
-    return f"{value:.4g}"
-
-
 def abbreviate_names(names: Sequence[str]) -> str:
-    """Join names; more than three are abbreviated to first, last and count."""
-    if len(names) <= 3:
+    """Join names; many are abbreviated to the first, the last and their count."""
+    if len(names) <= _MOST_NAMES:
         return ", ".join(names)
     return f"{names[0]} … {names[-1]} ({len(names)})"
 
@@ -49,3 +41,8 @@ def run_name(view: ResultsView) -> str:
     """Return the name of a run's folder, or the start of its digest."""
     folder = view.run.folder
     return folder.name if folder is not None else f"run {view.run.digest[:12]}"
+
+
+def footer() -> Html:
+    """Return the last line of a report."""
+    return h.tag("footer", f"Written by dfl_unlearn {__version__}.")

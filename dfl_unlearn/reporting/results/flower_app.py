@@ -19,6 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import writing
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.filesystem import folder_entries
+from dfl_unlearn._core.html import Number
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import (
@@ -311,7 +312,7 @@ def _format_mean_and_range(values: Floats) -> str:
     if not len(known):
         return "-"
     mean = sum(known.tolist()) / len(known)  # NumPy warns of opposite infinities
-    return f"{mean:.3g} ({known.min():.3g} to {known.max():.3g})"
+    return Number(f"{mean:.3g} ({known.min():.3g} to {known.max():.3g})", mean)
 
 
 def _collect_metrics(

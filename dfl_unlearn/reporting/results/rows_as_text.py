@@ -201,6 +201,7 @@ def text_table(
         directions={
             k: direction_of(c.metric) for k, c in enumerate(columns, 1 + leading)
         },
+        metrics=dict(enumerate(chosen, 1 + leading)),
         best=best,
         ties=ties,
         why_marked=why_marked,

@@ -23,6 +23,7 @@ from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.reporting.results.case_notes import CaseNote, notes_from_json
 from dfl_unlearn.reporting.results.missing_results import is_deliberate
 
+HIDDEN_LIST = "(list"  # begins the text that replaces a list of ids
 PLAN = "sweep.json"
 CASES = "cases"
 CASE = "case.json"
@@ -213,7 +214,7 @@ def without_ids(
         if nested or not is_identifying:
             return [hidden(key, item) for item in value]
         number = numbers.setdefault(repr(value), len(numbers) + 1)
-        return f"(list {number}, of length {len(value)})"
+        return f"{HIDDEN_LIST} {number}, of length {len(value)})"
 
     keys = ("axes", "cases") if axes_only else ("base",)
     return {**plan, **{key: hidden(key, plan[key]) for key in keys if key in plan}}

@@ -14,7 +14,6 @@ from dfl_unlearn.reporting.html.document import (
     chart,
     document,
     escape_for_plotly,
-    log_axis,
     round_for_json,
 )
 
@@ -61,11 +60,11 @@ class Scripts(HTMLParser):
 def test_a_page_lets_run_exactly_its_own_scripts():
     page = Scripts(document("T", chart(example()), scripts=["page.hooks.a = 1;"]))
     run = [text for kind, text in page.found if kind == ""]
-    assert len(run) == 3
+    assert len(run) == 4
     for text in run:
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
         assert f"'sha256-{digest}'" in page.policy
-    assert page.policy.count("sha256-") == 3
+    assert page.policy.count("sha256-") == 4
     assert page.policy.startswith("default-src 'none'")
     assert "unsafe-eval" not in page.policy
     assert "unsafe-inline" not in page.policy.partition("script-src")[2]
@@ -102,12 +101,6 @@ def test_title_and_finding_are_escaped_and_the_finding_stands_in_the_figure_s_pl
     assert "<title>&lt;T&gt;</title>" in text
     assert "<p>&quot;&lt;i&gt;&quot; is 2</p></div>" in text
     assert 'aria-label="&quot;&lt;i&gt;&quot; is 2"' in text
-
-
-def test_a_logarithmic_axis_has_readable_ticks_inside_its_range():
-    assert log_axis(1, 30)["tickvals"] == [1, 2, 5, 10, 20]
-    assert log_axis(3e-4, 1)["tickvals"] == [1e-3, 1e-2, 1e-1, 1]
-    assert log_axis(0.8, 3)["range"] == [-0.0969, 0.4771]
 
 
 @pytest.mark.parametrize("theme", ["light", "dark", "print"])

@@ -109,7 +109,7 @@ def test_a_network_that_changes_has_no_light_cone_of_its_first_one(changing):
     trace = best_influence(changing, 0)
     assert trace.front(0.1)[3] < trace.hops[3]
     page = html.unescape(report_page(changing))
-    assert "The topology changed every round" in page
+    assert "Training followed a schedule of graphs" in page
     assert "Nothing can arrive before" not in page
     steady = simulate(
         "ring", blobs([6] * 6), "logistic", SimulationConfig.plain(rounds=4)

@@ -85,7 +85,7 @@ def test_the_first_screen_holds_contents_headline_and_comparison(browser, file):
         top, side = (page.tab.locator(s).bounding_box() for s in ("header", "nav"))
         assert top["y"] + top["height"] <= 800
         assert side["x"] + side["width"] <= top["x"]
-        assert page.tab.locator("header tbody tr").count() == 5
+        assert page.tab.locator("header tbody tr:visible").count() == 5
         assert page.js("document.documentElement.scrollHeight") < 7000
         headings = page.tab.locator("h2").all_inner_texts()
         assert page.tab.locator("nav a").all_inner_texts() == ["Result", *headings]
@@ -171,7 +171,7 @@ def test_the_last_of_quick_choices_stays_through_a_change_of_theme(browser, file
 def test_all_figures_are_drawn_and_hostile_texts_stay_texts(page):
     places = page.js("document.querySelectorAll('.chart').length")
     drawn = page.js("document.querySelectorAll('.chart .main-svg').length")
-    assert places == 9
+    assert places == 6
     assert drawn >= places
     assert page.js("document.querySelectorAll('main img').length") == 0
     assert "<img src=x onerror=alert(2)>" in page.tab.inner_text("main")
@@ -210,20 +210,19 @@ def test_play_moves_through_the_rounds_and_stops(browser, file):
         assert page.tab.input_value(".round") == stopped
 
 
-def test_a_click_on_a_peer_shows_whom_it_reached_and_who_reached_it(browser, file):
+def test_a_click_on_a_peer_shows_whom_it_reached(browser, file):
     with opened(browser, file) as page:
         before, colours = page.tab.inner_text(".peers"), page.js(SHOWN)
-        assert re.search(r"Peer 1 has reached \d of 5 others", before)
+        assert re.search(r"peer 1 has reached \d of 5 others", before)
         click_peer(page, 4)
         after = page.tab.inner_text(".peers")
-        assert re.search(r"Peer 4 has reached \d of 5 others", after)
-        assert re.search(r"Peer 4 has been reached by \d of 5 others", after)
-        # Its neighbours on the ring come first, and were reached in the first round.
+        assert re.search(r"peer 4 has reached \d of 5 others", after)
+        # Its neighbours on the ring come next, and were reached in the first round.
         rows = page.js(
-            "[...document.querySelectorAll('.peers table.out tbody tr')].slice(0, 2)"
+            "[...document.querySelectorAll('.peers tbody tr')].slice(1, 3)"
             ".map(r => [r.cells[0].textContent, r.cells[2].textContent])"
         )
-        assert sorted(rows) == [["peer 3", "1"], ["peer 5", "1"]]
+        assert sorted(rows) == [["3", "1"], ["5", "1"]]
         assert page.js(SHOWN) != colours
         assert page.js(SHOWN)[4] == max(page.js(SHOWN))
 
@@ -239,7 +238,7 @@ def test_a_peer_is_grey_and_not_counted_until_it_joins(browser, tmp_path):
             page.tab.locator("input.round").fill(frame)
             page.until(f"{DRAWN}.filter(c => c === '{grey}').length === {5 - peers}")
             assert page.tab.inner_text(".now").endswith(f"of {peers} peers")
-            assert f"of {peers - 1} others" in page.tab.inner_text("table.out caption")
+            assert f"of {peers - 1} others" in page.tab.inner_text(".peers caption")
         page.tab.locator("input.round").fill("0")
         choose(page, 4)
         assert page.tab.inner_text(".now") == "round 1: peer 4 has not joined yet"
@@ -253,7 +252,7 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
     with opened(browser, file) as page:
         page.tab.locator(".round").focus()
         page.tab.keyboard.press("End")
-        assert f"peer {label}" in page.tab.inner_text(".peers table.in")
+        assert label in page.tab.inner_text(".peers tbody")
         click_peer(page, 2)
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer {label}" in page.js(words)
@@ -265,19 +264,19 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
 def test_the_choices_do_what_a_click_does_and_turn_the_question_round(browser, file):
     with opened(browser, file) as page:
         choose(page, 4)
-        assert "Peer 4 has reached" in page.tab.inner_text(".peers")
+        assert "peer 4 has reached" in page.tab.inner_text(".peers")
         page.tab.locator(".round").fill("0")
         page.tab.select_option(".way", "in")
         assert (
             page.tab.inner_text(".now")
             == "round 1: peer 4 is influenced by 3 of 6 peers"
         )
+        assert "has been reached by 2 of 5 others" in page.tab.inner_text(".peers")
 
 
 def test_tables_are_sorted_by_click_and_by_key(page):
-    page.tab.get_by_text("All costs").click()
-    table = page.tab.locator("table", has_text="test gap to retraining").first
-    head = table.locator("th", has_text="protocol")
+    table = page.tab.locator("table").first
+    head = table.locator("th", has_text="model")
     names = lambda: table.locator("tbody td:first-child").all_inner_texts()  # noqa: E731
     given = names()
     assert head.get_attribute("aria-sort") == "none"
@@ -295,22 +294,19 @@ def test_tables_are_sorted_by_click_and_by_key(page):
 
 def test_numbers_are_sorted_as_numbers_and_what_is_missing_stays_last(page):
     page.tab.locator("#on-all-measurements summary").first.click()
-    table = page.tab.locator("table", has_text="standard deviation over peers").first
+    page.tab.locator("#on-all-measurements").get_by_text("Show all").click()
+    table = page.tab.locator("#on-all-measurements table")
     head = table.locator("th", has_text="retrained")
-    cells = lambda: table.locator("tbody td:nth-child(5)").all_inner_texts()  # noqa: E731
     for direction in (1, -1):
         head.locator("button").click()
-        found = cells()
+        found = table.locator("tbody td:nth-child(6)").all_inner_texts()
         full = [c for c in found if c != "-"]
-        values = [float(c.replace(",", "").split()[0]) for c in full]
         assert "-" in found
         assert found[: len(full)] == full
-        assert values == sorted(values, reverse=direction < 0)
-
-
-def test_bytes_are_sorted_by_their_size_not_by_their_digits(page):
-    sizes = page.js("['900 B', '431 kB', '1.8 MB', '2 GB'].map(page.number)")
-    assert sizes == pytest.approx([900, 431e3, 1.8e6, 2e9])
+        # By its text, 90 % would be larger than a loss of 2.
+        values = [float(c.replace(",", "").replace(" %", "e-2")) for c in full]
+        assert any("%" in c for c in full)
+        assert (direction * np.diff(values) >= -1e-3).all()
 
 
 @pytest.mark.slow
@@ -330,6 +326,7 @@ def test_the_button_and_the_system_change_the_theme_of_page_and_figures(browser,
 
 def test_a_narrow_window_scrolls_tables_and_never_the_page(browser, file):
     with opened(browser, file, width=400) as page:
+        page.tab.get_by_role("button", name="More columns").click()
         assert page.js("document.documentElement.scrollWidth") <= 400
         widths = page.js(
             "[...document.querySelectorAll('.chart .main-svg')]"
@@ -359,7 +356,7 @@ def test_printing_shows_every_figure_in_light_colours_and_no_controls(browser, f
         assert "strong convexity" in page.tab.inner_text("main")
         page.tab.emulate_media(media="screen")
         page.js("page.fitToPaper(false)")
-        width = "document.querySelector('#final-accuracy .main-svg').clientWidth"
+        width = "document.querySelector('#influence-heatmap .main-svg').clientWidth"
         page.until(f"{width} > 660")
 
 

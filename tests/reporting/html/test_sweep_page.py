@@ -1,7 +1,6 @@
 import html
 import json
 import re
-from importlib.resources import files
 
 import pytest
 from results.handmade import certificate
@@ -21,9 +20,10 @@ from dfl_unlearn.cli import main
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
 from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
+from dfl_unlearn.reporting.html import result_table
 from dfl_unlearn.reporting.html.sweep import sweep_page
-from dfl_unlearn.reporting.html.sweeps import explorer, tables
-from dfl_unlearn.reporting.html.sweeps.markers_and_menus import COLOURS
+from dfl_unlearn.reporting.html.sweeps import cases as case_tables
+from dfl_unlearn.reporting.html.sweeps import explorer
 from dfl_unlearn.reporting.plots import plot
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
@@ -70,24 +70,10 @@ def variant(page, number=0):
 # --- the sentence at the top ----------------------------------------------------------
 
 
-def test_the_summary_counts_the_marks_of_the_table_at_every_epsilon(tmp_path):
-    def crossing(epsilon, seed):
-        off = 0.001 * seed
-        newton = {0.5: 0.6, 1.0: 0.795, 4.0: 0.85}[epsilon]
-        return newton + off, 0.8 + off, 0.5 + off
-
-    words = text_of(page_of(privacy_sweep(tmp_path / "made", values=crossing)))
-    assert "Of 6 settings, the table marks the test accuracy as best or tied" in words
-    assert "newton-fisher (certified) in 4" in words
-    assert "rr-du (certified) in 4" in words
-    assert "fine-tune (no certificate) in" not in words
-    assert "All 18 cases are complete." in words
-
-
 def test_a_single_seed_is_said_and_ranks_nothing(tmp_path):
-    words = text_of(page_of(privacy_sweep(tmp_path / "made", seeds=(7,))))
-    assert "a single seed" in words
-    assert "best or tied" not in words
+    page = page_of(privacy_sweep(tmp_path / "made", seeds=(7,)))
+    assert "a single seed" in text_of(page)
+    assert "<strong>" not in page.partition("</table>")[0]
 
 
 def test_a_heuristic_result_never_looks_like_a_claim(tmp_path):
@@ -95,7 +81,7 @@ def test_a_heuristic_result_never_looks_like_a_claim(tmp_path):
         tmp_path / "made", status="heuristic", values=lambda *_: (0.7, 0.8, 0.6)
     )
     page = page_of(root)
-    assert "best or tied for rr-du (heuristic) in 6." in text_of(page)
+    assert page.count('<span class="badge heuristic">') == 6
     walk = [t for t in variant(page)["data"] if t["name"].startswith("rr-du")]
     assert [t["name"] for t in walk] == ["rr-du (heuristic, nominal ε)"]
     assert walk[0]["marker"]["symbol"] == "triangle-up"
@@ -133,16 +119,18 @@ def topologies(tmp_path_factory):
     )
 
 
-def test_the_page_opens_with_a_figure_and_then_says_what_was_swept(topologies):
+def test_the_page_opens_with_the_range_of_its_results_and_their_table(topologies):
     page = page_of(topologies)
     assert re.search(r'class="lead">(.*?)</p>', page)[1] == (
-        "3 methods across topology (ring, torus), with 2 seeds: test accuracy after "
-        "unlearning ranges from 61.0 % (rr-du, topology = ring) to 86.0 % "
-        "(newton-fisher, topology = torus)."
+        "The test accuracy after unlearning ranges from 61.0 % "
+        "(rr-du, topology=ring) to 86.0 % (newton-fisher, topology=torus)."
     )
-    assert page.index("<figure") < page.index('class="lead"') < page.index("<table")
+    assert page.index('class="lead"') < page.index("<table") < page.index("<figure")
     opening = text_of(page[: page.index("</table>")])
-    assert "newton-fisher 81.0 ± 1.4 900 certified, ε = 1 rr-du 61.0 ± 1.4" in opening
+    assert (
+        "newton-fisher 81.0 ± 1.4 900 certified , ε = 1 topology=ring rr-du 61.0"
+        in opening
+    )
     assert 'id="privacy-utility"' not in page
     unfolded = text_of(re.sub("<details.*?</details>", "", page, flags=re.S))
     assert not re.search("[0-9a-f]{12}", unfolded)
@@ -163,7 +151,8 @@ def test_an_axis_that_changes_results_makes_panels_and_epsilon_a_curve(privacy):
     assert newton["error_y"]["array"] == pytest.approx([0.01] * 3)
     assert newton["mode"] == "lines+markers"
     assert traces["retrained"]["y"] == [0.9, 0.9]
-    assert traces["before"]["visible"] == "legendonly"
+    assert traces["before"]["y"] == [0.92, 0.92]
+    assert variant(page, 0)["layout"]["yaxis"] == variant(page, 1)["layout"]["yaxis"]
     tune = traces["fine-tune (no certificate)"]  # one point: epsilon does not touch it
     assert (tune["x"], tune["xaxis"]) == (["fine-tune"], "x2")
     assert tune["marker"]["color"] == "var(--paper)"
@@ -241,7 +230,7 @@ def test_the_rank_correlation_is_that_of_the_networks(tmp_path):
         "a rank correlation of 1.00 over 4 topologies."
     ) in text_of(page)
     rings = figure(page, "front-against-gap")["data"][0]
-    assert (rings["name"], rings["x"], rings["y"]) == ("ring", [0.05], [40.0])
+    assert (rings["name"], rings["x"], rings["y"]) == ("ring, 4 peers", [0.05], [40.0])
 
 
 def test_a_front_that_never_arrived_is_left_out_and_said(tmp_path):
@@ -300,12 +289,10 @@ def broken(tmp_path):
     return root
 
 
-def test_what_failed_is_named_with_its_error_and_the_way_to_try_again(broken):
+def test_what_failed_is_named_with_its_error(broken):
     words = text_of(page_of(broken))
     assert ("15 of 18 cases are complete, 1 failed, 1 started, 1 not started.") in words
     assert "MemoryError: out of memory" in words
-    assert "dfl-unlearn sweep FILE.toml --name made --retry-failed" in words
-    assert "Repeat the command to resume" in words
 
 
 def test_the_reason_of_a_refusal_is_given(broken):
@@ -358,30 +345,19 @@ def test_cases_are_linked_only_from_a_page_beside_them(privacy, tmp_path):
     case = SweepView.open(privacy).cases[0].name
     (privacy / "cases" / case / "report.html").touch()
     beside = page_of(privacy, folder=privacy)
-    assert f'href="cases/{case}/report.html"' in beside
+    assert re.findall('href="(cases/.*?)"', beside) == [f"cases/{case}/report.html"]
     assert f"{case}/" not in page_of(privacy, folder=tmp_path)
     assert f"{case}/" not in page_of(privacy)
 
 
 def test_a_table_that_is_too_long_says_what_it_leaves_out(privacy, monkeypatch):
-    monkeypatch.setattr(tables, "MOST_LINES", 18)
-    monkeypatch.setattr(tables, "MOST_CASES", 5)
+    monkeypatch.setattr(result_table, "MOST_CELLS", 50)
+    monkeypatch.setattr(case_tables, "MOST_CASES", 5)
     monkeypatch.setattr(explorer, "MOST_VALUES", 54)
     words = text_of(page_of(privacy))
-    assert (
-        "Omitted from this table: 18 rows (cost-gradient-evaluations). The full data "
-        "are in made/table.csv."
-    ) in words
-    assert "Omitted from this table: 13 cases. All are in cases.csv." in words
-    assert "Further metrics, 1 in all, are in table.csv." in words
-
-
-def test_a_page_that_would_grow_too_large_shortens_its_table(privacy, monkeypatch):
-    whole = page_of(privacy)
-    monkeypatch.setattr("dfl_unlearn.reporting.html.sweep.MOST_BYTES", 1)
-    short = page_of(privacy)
-    assert len(short) < len(whole)
-    assert "Omitted from this table: 35 rows" in text_of(short)
+    assert "Only the first 10 rows; the result's to_frame() has all." in words
+    assert "Omitted from this table: 13 cases." in words
+    assert "Further metrics, 1 in all, are only in the table." in words
 
 
 def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
@@ -405,6 +381,21 @@ def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
     again = load_sweep(tmp_path / "again.json")
     assert [c.name for c in again.cases()] == [c.name for c in cases]
     assert "dfl-unlearn sweep again.json --name again" in text_of(page)
+
+
+@pytest.mark.parametrize("lacking", ["object", "ids"])
+def test_no_command_is_offered_that_lacks_an_input(tmp_path, lacking):
+    root = privacy_sweep(tmp_path / "made", seeds=(0,))
+    assert "dfl-unlearn sweep" in text_of(page_of(root))
+    plan = json.loads((root / "sweep.json").read_text())
+    if lacking == "object":
+        plan["cases"][0]["inputs"] = {"model Net": "0" * 64}
+    else:
+        plan["base"]["forget"] = [{"kind": "records", "ids": ["ann"]}]
+    (root / "sweep.json").write_text(json.dumps(plan))
+    words = text_of(page_of(root))
+    assert "Full configuration" in words
+    assert "dfl-unlearn sweep" not in words
 
 
 def test_several_sweeps_make_one_page(privacy, tmp_path):
@@ -446,14 +437,6 @@ def main_of(arguments):
     return 0
 
 
-def test_eight_groups_have_eight_colours_of_the_style_sheet():
-    assert len(set(COLOURS)) == 8
-    css = (files("dfl_unlearn.reporting.html") / "page.css").read_text()
-    for colour in COLOURS:
-        # Light, dark by the system, dark by choice, and paper.
-        assert css.count(f" {colour.removeprefix('var(').rstrip(')')}: ") == 4
-
-
 def test_an_axis_that_a_joined_sweep_lacks_is_not_named():
     assert format_axis_values(["a", "b", "c"], [0.5, "", "ring"]) == "a = 0.5, c = ring"
 
@@ -486,7 +469,7 @@ def test_a_page_of_joined_sweeps_says_which_lies_where(tmp_path):
     page = sweep_page(view)
     words = text_of(page)
     assert "Each point was configured with 4 seeds" in words
-    table = re.search(r'id="cases-table".*?</table>', page, re.S).group(0)
+    table = re.search(r'id="on-cases".*?</table>', page, re.S).group(0)
     assert len(re.findall(">first<", table)) == len(re.findall(">more<", table)) == 12
 
 

@@ -1,5 +1,6 @@
 """What plotly is given for a page is what matplotlib has drawn for paper."""
 
+import base64
 import json
 import re
 from dataclasses import replace
@@ -81,27 +82,13 @@ def test_curves_have_the_same_names_and_points(view, page, chart, name, panel):
         same(trace["x"], axes.get_xlim() if across else line.get_xdata())
 
 
-def test_training_has_the_same_mean_band_and_final_scores(view, page):
-    left, right = draw("accuracy", view).axes
+def test_training_has_the_same_mean_and_band(view, page):
+    left, _ = draw("accuracy", view).axes
     worst, best, mean, _ = given(page, "accuracy")["data"]
     same(mean["y"], view.run.history.accuracy.mean(axis=1))
     same([mean["x"], mean["y"]], left.lines[0].get_data())
     band = left.collections[0].get_paths()[0].vertices[:, 1]
     same(np.unique(worst["y"] + best["y"]), np.unique(band))
-    final = given(page, "final-accuracy")["data"]
-    same([t["x"] for t in final], [line.get_xdata() for line in right.lines])
-
-
-@pytest.mark.parametrize(
-    ("chart", "panel", "along"), [("methods", 0, "y"), ("forgotten", 1, "x")]
-)
-def test_gaps_to_retraining_have_the_same_ranges(view, page, chart, panel, along):
-    axes, traces = draw("methods", view).axes[panel], given(page, chart)["data"]
-    for trace, bar, whisker in zip(traces, axes.patches, axes.collections, strict=True):
-        mean, (low, high) = bar.get_width(), whisker.get_segments()[0][:, 0]
-        bars = trace[f"error_{along}"]
-        same(trace[along], [mean])
-        same(bars["arrayminus"] + bars["array"], [mean - low, high - mean])
 
 
 def test_influence_arrives_in_the_same_rounds(view, page):
@@ -116,9 +103,12 @@ def test_influence_arrives_in_the_same_rounds(view, page):
 
 def test_heat_maps_have_the_same_cells(view, page):
     (mesh,) = draw("influence-heatmap", view).axes[0].collections
-    (trace,) = given(page, "influence-heatmap")["data"]
-    same(trace["x"], mesh.get_coordinates()[0, :, 0])
-    same(trace["customdata"], mesh.get_array().filled(0), rtol=5e-3)  # three digits
+    chart = given(page, "influence-heatmap")
+    same(chart["data"][0]["x"], mesh.get_coordinates()[0, :, 0])
+    extra, drawn = chart["extra"], mesh.get_array().filled(0).ravel()
+    levels = np.frombuffer(base64.b64decode(extra["cells"]), np.uint8)
+    shares = extra["low"] ** (1 - (levels - 1.0) / extra["levels"]) * (levels > 0)
+    same(shares, np.maximum(drawn, extra["low"]) * (drawn > 0), rtol=0.012)  # one byte
 
 
 def test_methods_have_the_same_colours_and_only_certified_ones_are_full(view, page):
@@ -194,8 +184,9 @@ def test_lines_along_an_axis_are_the_explorers_points(regression):
     page, figure = both(
         regression, partial(axis_lines, metric="test-mse", axis=EPSILON)
     )
-    data = given(page, "sweep-data")
-    points = [(*data["places"][data["groups"][v[2]][0]], v[3]) for v in data["values"]]
+    extra = given(page, "explorer")["extra"]
+    places, values = extra["across"][1]["points"], extra["metrics"][0]["worlds"]["0"]
+    points = [(places[int(k)][0], mean) for k, (mean, *_) in values["values"].items()]
     *curve, level = marked(figure.axes[0])
     drawn = [tuple(xy) for line in curve for xy in line.get_xydata()]
     drawn += [(epsilon, level.get_ydata()[0]) for epsilon in (1, 2, 4)]
@@ -215,7 +206,7 @@ def test_networks_have_the_same_points_and_correlation(tmp_path, fronts, rank):
     traces = given(page, "front-against-gap")["data"]
     drawn = [tuple(m.get_xydata()[0]) for axes in figure.axes for m in marked(axes)]
     same(sorted(trace["x"] + trace["y"] for trace in traces), sorted(drawn))
-    assert sum(trace["showlegend"] for trace in traces) == 4
+    assert len({trace["name"] for trace in traces}) == 4
     for text in (page, figure.caption):
         said = re.search(r"Front time and spectral gap have a rank \w+ of (\S+)", text)
         assert (said[1] if said else "?") == rank

@@ -1,5 +1,6 @@
 """Report sections on certificates and their assumptions, audits, and limitations."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from textwrap import shorten
@@ -20,7 +21,12 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
-from dfl_unlearn.accounting.ledger.composition import format_account_epsilon
+from dfl_unlearn.accounting.ledger.account_names import peers_in
+from dfl_unlearn.accounting.ledger.composition import (
+    UNPROVEN,
+    LedgerRow,
+    format_account_epsilon,
+)
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.pre_request_exposure import (
     Sent,
@@ -38,6 +44,11 @@ from dfl_unlearn.unlearning.contracts import Outcome
 
 _MOST_OPEN_PEERS = 20
 _LINE = 90  # characters of a reason in a collapsed certificate
+_LEDGER_COLUMNS = (
+    *("owner", "request", "observers", "messages before the request"),
+    "releases that still depend on the forget set",
+    *("releases", "ε", "δ", "ε remaining", "status"),
+)
 _MEANING = {
     "exact": "The result is distributed exactly as if the forget set had never been "
     "used.",
@@ -185,50 +196,47 @@ def _certificate_block(
         parts += _certificate_details(certificate)
     if outcome.evidence is not None:
         parts.append(_forget_set_evidence_block(outcome.evidence))
-    accounts = outcome.ledger.table(sent=_messages_before_request(outcome))
-    if accounts:
-        groups = grouped((replace(row, observer=""), row.observer) for row in accounts)
-        parts.append(
-            h.table(
-                "Ledger: total privacy loss per data owner and observer",
-                (
-                    "owner",
-                    "request",
-                    "observer",
-                    "messages before the request",
-                    "releases that still depend on the forget set",
-                    "releases",
-                    "ε",
-                    "δ",
-                    "ε remaining",
-                    "status",
-                ),
-                [
-                    (
-                        row.owner,
-                        row.request or "-",
-                        wording.abbreviate_names(names),
-                        f"{row.pre_request or 0:,}",
-                        row.exposed,
-                        row.releases,
-                        format_account_epsilon(row),
-                        f"{row.delta:g}",
-                        "no limit"
-                        if row.remaining is None
-                        else f"{-round_up(-row.remaining, 4):g}",
-                        row.guarantee or "-",
-                    )
-                    for row, names in groups.items()
-                ],
-                frozenset({3, 4, 5, 6, 7, 8}),
-            )
-        )
+    if accounts := outcome.ledger.table(sent=_messages_before_request(outcome)):
+        parts.append(_ledger_table(accounts))
     if notes:
         parts.append(h.bullet_list(notes))
     body = h.join(*parts)
     return h.collapsible(
         summary, body, glossary.glossary_for(body), class_=f"claim {claim.look}"
     )
+
+
+def _ledger_table(accounts: Sequence[LedgerRow]) -> Html:
+    """Return a ledger's accounts; observers with equal ones share a row."""
+    groups = grouped((replace(row, observer=""), row.observer) for row in accounts)
+    rows = []
+    for row, observers in groups.items():
+        counts = (row.pre_request or 0, row.exposed, row.releases)
+        left = math.inf if row.remaining is None else -round_up(-row.remaining, 4)
+        # A nominal epsilon must not be exported as a bare number.
+        is_bound = row.releases and row.status not in UNPROVEN
+        epsilon = round_up(row.epsilon) if is_bound else None
+        rows.append(
+            (
+                _peer_names([row.owner]),
+                row.request or "-",
+                _peer_names(observers),
+                *(h.Number(f"{count:,}", count) for count in counts),
+                h.Number(format_account_epsilon(row), epsilon),
+                h.Number(f"{row.delta:g}", row.delta),
+                h.Number("no limit" if row.remaining is None else f"{left:g}", left),
+                row.guarantee or "-",
+            )
+        )
+    caption = "Ledger: total privacy loss per data owner and observer"
+    return h.table(caption, _LEDGER_COLUMNS, rows, range(3, 9))
+
+
+def _peer_names(accounts: Sequence[str]) -> str:
+    """Return owners or observers by their plain names, a coalition's in braces."""
+    members = (peers_in(account) or [account] for account in accounts)
+    names = (f"{{{', '.join(own)}}}" if own[1:] else own[0] for own in members)
+    return wording.abbreviate_names(list(names))
 
 
 def _guarantee_line(certificate: Certificate | None, claim: GuaranteeStatement) -> str:
@@ -314,11 +322,9 @@ def _certificate_details(certificate: Certificate) -> list[object]:
             ("Accountant", certificate.accountant.replace("_", " ")),
         ]
     if certificate.observers:
-        facts.append(
-            ("Released to", wording.abbreviate_names(certificate.observer_names))
-        )
+        facts.append(("Released to", _peer_names(certificate.observer_names)))
     if certificate.pending_peers:
-        facts.append(("Not corrected", ", ".join(certificate.pending_names)))
+        facts.append(("Not corrected", _peer_names(certificate.pending_names)))
     parts: list[object] = [h.description_list(facts)]
     parts += _titled_list("Reasons for this status", certificate.reasons)
     if certificate.assumptions:

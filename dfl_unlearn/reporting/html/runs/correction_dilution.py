@@ -5,11 +5,14 @@ import numpy as np
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.reporting.html.document import Chart, chart_row
-from dfl_unlearn.reporting.html.plotly_traces import axis, marker_trace, reference_line
-from dfl_unlearn.reporting.html.runs.influence_charts import (
-    hop_curves,
-    log_percent_axis,
+from dfl_unlearn.reporting.html.plotly_traces import (
+    axis,
+    extent,
+    marker_trace,
+    reference_line,
+    widen_hidden,
 )
+from dfl_unlearn.reporting.html.runs.influence_charts import hop_curves
 from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
     ForgetLosses,
     forget_losses_during_gossip,
@@ -39,17 +42,18 @@ def _remaining_correction_chart(view: ResultsView) -> Chart:
         data.append(marker_trace(series, marker, hover) | {"showlegend": False})
     source = (shown.measured or shown.predicted)[0]
     limit = horizontal_line(f"1/N = {percent(even)}", even, [0, max(source.x[-1], 1)])
+    data.append(reference_line(limit, "var(--soft)", ".2p"))
+    xaxis = axis("mixing rounds after the correction", limit.x, "integer")
+    yaxis = axis("fraction of the correction", shown.log_range, "fraction", log=True)
+    widen_hidden(data, xaxis, yaxis)
     return Chart(
         name="dilution",
         title=f"Remaining fraction of {who}'s correction{shown.caveat}",
         alt=f"Of the correction at {who}, {percent(np.nan_to_num(source.y[-1]))} "
         f"remains there after {source.x[-1]} mixing rounds; uniform is "
         f"{percent(even)}.",
-        data=[*data, reference_line(limit, "var(--soft)", ".2p")],
-        layout={
-            "xaxis": axis("mixing rounds after the correction"),
-            "yaxis": log_percent_axis("fraction of the correction", *shown.log_range),
-        },
+        data=data,
+        layout={"xaxis": xaxis, "yaxis": yaxis},
         caption="Lines are predicted by powers of the mixing matrix and converge to "
         "1/N at every peer; dots are measured.",
     )
@@ -63,13 +67,13 @@ def _forget_loss_chart(view: ResultsView, shown: ForgetLosses) -> Chart:
         told.append(f"{value:.3g} {name}")
         line = horizontal_line(f"{name}, {who}", value, [0, max(source.x[-1], 1)])
         data.append(reference_line(line, "var(--ink)", ".4g", dash))
+    xaxis = axis("gossip rounds after the correction", extent(data, "x"), "integer")
+    yaxis = axis("loss on the forget set", extent(data, "y"))
+    widen_hidden(data, xaxis, yaxis)
     return Chart(
         name="forgetting",
         title=f"Loss on the forget set: {shown.name}",
         alt=f"Loss on the forget set at {who}: {', '.join(told)}.",
         data=data,
-        layout={
-            "xaxis": axis("gossip rounds after the correction"),
-            "yaxis": axis("loss on the forget set"),
-        },
+        layout={"xaxis": xaxis, "yaxis": yaxis},
     )

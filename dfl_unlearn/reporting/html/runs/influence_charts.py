@@ -1,7 +1,6 @@
 """Interactive figures of a peer's influence: by peer, by hop, and by arrival round."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 from matplotlib.colors import to_hex
@@ -9,18 +8,14 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
-from dfl_unlearn.reporting.html.document import (
-    Chart,
-    escape_for_plotly,
-    log_axis,
-    round_for_json,
-)
+from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.html.plotly_traces import (
     Trace,
     axis,
     curve,
     marker_trace,
     reference_line,
+    widen_hidden,
 )
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_FRAMES,
@@ -29,7 +24,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     encode_shares,
     influence_colour_bar,
     influence_colours,
-    log_colour_levels,
     share_decoding_params,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
@@ -73,17 +67,11 @@ def hop_curves(
     return [curve(one, to_hex(shades[k]), digits, rows) for k, one in enumerate(curves)]
 
 
-def log_percent_axis(title: str, low: float, high: float) -> dict[str, Any]:
-    """Return a logarithmic axis of fractions, labelled in percent."""
-    ends = np.log10([low, high]).round(3).tolist()
-    return axis(title, type="log", tickformat="~p", dtick=1, range=ends)
-
-
 def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     """Return a heat map of every peer's fraction of the influence by round."""
     n, who = view.topology.n, view.called(trace.source)
     shown = influence_by_peer_and_round(trace, MOST_FRAMES)
-    edges = shown.edges.tolist()
+    edges, rows = shown.edges.tolist(), log_spaced_trace_rows(trace, MOST_FRAMES)
     farthest = int(trace.hops.max())
     if n <= MOST_SOURCES:
         order, shares = shown.peers, shown.shares
@@ -102,7 +90,7 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             short = [str(hop) for hop in trace.hops[order]]
             side = f"hops from {who}"
     else:
-        shares = trace.by_hop()[log_spaced_trace_rows(trace, MOST_FRAMES)].T
+        shares = trace.by_hop()[rows].T
         hops = trace.hops[shown.peers]
         absent = np.array([shown.absent[hops == h].all(0) for h in range(farthest + 1)])
         short = [str(hop) for hop in range(farthest + 1)]
@@ -123,12 +111,8 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     if absent.any():
         caption += " A peer is grey until it joins."
         covers.append(_absent_cells(edges, names, absent))
-    cells, extra = {}, None
-    if trace.source == view.source_peer:
-        cells["z"] = log_colour_levels(shares, n).tolist()
-        cells["customdata"] = [round_for_json(line, 3) for line in shares]
-    else:  # one heat map per peer: one byte per cell keeps the report small
-        extra = share_decoding_params(n) | {"cells": encode_shares(shares, n)}
+    # There is one heat map per peer, so one byte per cell keeps the report small.
+    extra = share_decoding_params(n) | {"cells": encode_shares(shares, n)}
     return Chart(
         name="influence-heatmap",
         title=title,
@@ -143,18 +127,16 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
                 "type": "heatmap",
                 "x": edges,
                 "y": names,
-                **cells,
                 "zmin": colour_scale_floor(n),
                 "zmax": 0,
                 "colorscale": influence_colours(n),
                 "colorbar": influence_colour_bar(n, y=0.5, len=1.0),
-                "hovertemplate": "%{y}<br>round %{x:d}: %{customdata:.2p}"
-                "<extra></extra>",
+                "hovertemplate": "%{y}<br>%{text}<extra></extra>",
             },
             *covers,
         ],
         layout={
-            "xaxis": axis("round", **log_axis(edges[0], edges[-1])),
+            "xaxis": axis("round", edges, "integer", log=True, margin=0),
             "yaxis": {
                 "autorange": "reversed",
                 "title": {"text": side},
@@ -166,7 +148,7 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         height=int(np.clip(70 + 14 * len(names), 280, 630)),
         caption=caption,
         hook="heatMap",
-        extra=extra,
+        extra=extra | {"rounds": trace.rounds[rows].tolist()},
     )
 
 
@@ -182,7 +164,7 @@ def _absent_cells(
         "colorscale": [[0, NO_VALUE], [1, NO_VALUE]],
         "showscale": False,
         "hoverongaps": False,
-        "hovertemplate": "%{y}<br>round %{x:d}: not yet joined<extra></extra>",
+        "hovertemplate": "%{y}<br>not yet joined<extra></extra>",
     }
 
 
@@ -202,6 +184,10 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         log_spaced_trace_rows(trace, 2 * MOST_FRAMES),
     )
     data.append(reference_line(even, "var(--soft)", ".2p"))
+    xaxis = axis("round", ends, "integer", log=True, margin=0)
+    shares = [influence_scale_floor(n), 1]
+    yaxis = axis("mean fraction per peer", shares, "fraction", log=True, margin=0)
+    widen_hidden(data, xaxis, yaxis)
     caption = network_note(trace, view.topology.labels) or (
         "A hop is one edge. A curve starts in the first round in which a message can "
         "have travelled that far, and converges to 1/N as gossip mixes."
@@ -217,12 +203,7 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             f"{percent(1 / n)}."
         ),
         data=data,
-        layout={
-            "xaxis": axis("round", **log_axis(*ends)),
-            "yaxis": log_percent_axis(
-                "mean fraction per peer", influence_scale_floor(n), 1.3
-            ),
-        },
+        layout={"xaxis": xaxis, "yaxis": yaxis},
         height=380,
         caption=caption,
     )
@@ -231,7 +212,7 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
 def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
     far, who = int(trace.hops.max()), view.called(trace.source)
     shown = arrival_rounds(view, trace)
-    data, told = [], []
+    data, told, caption = [], [], ""
     for (peers, front), (colour, symbol) in zip(shown.fronts, _FRONTS, strict=True):
         marker = {"color": colour, "symbol": symbol, "size": 8, "opacity": 0.8}
         hover = "%{customdata[0]}, hops %{customdata[1]}: "
@@ -253,19 +234,11 @@ def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
         )
     elif is_closed_form(view.run.config, 0):
         caption = "Training was a single all-reduce, which reaches every peer."
-    elif trace.joined:
-        caption = network_note(trace, view.topology.labels)
-    elif view.run.config.schedule is None:
+    elif not network_note(trace, view.topology.labels):
         caption = (
             "Peers sent asynchronously. A round is one clock period, in which "
             "influence may cross several edges or none."
         )
-    else:
-        caption = (
-            "The topology changed every round. Hops refer to the graph drawn above, "
-            "which messages need not have followed."
-        )
-    ticks = {"dtick": 1} if far <= 12 else {}
     return Chart(
         name="influence-front",
         title=f"Arrival of {who}'s influence",
@@ -273,8 +246,10 @@ def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
         f"farthest peer is {format_hops(far)} away.",
         data=data,
         layout={
-            "xaxis": axis(f"hops from {who}", range=[-0.4, far + 0.4], **ticks),
-            "yaxis": axis("arrival round", **log_axis(*shown.log_range)),
+            "xaxis": axis(f"hops from {who}", [-0.2, far + 0.2], "integer"),
+            "yaxis": axis(
+                "arrival round", shown.log_range, "integer", log=True, margin=0
+            ),
         },
         height=380,
         caption=caption,

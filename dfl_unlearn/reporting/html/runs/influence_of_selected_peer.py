@@ -47,22 +47,19 @@ MEASURES = {
 }
 
 
-def influence_sections(view: ResultsView, *, split: bool) -> tuple[Html, Html]:
-    """Return the section with the peer selector, the topology and that peer's curves.
-
-    With ``split``, the curves form a second section; otherwise that one is empty.
-    """
+def influence_section(view: ResultsView) -> Html:
+    """Return the section with the peer selector, the topology and the peer's curves."""
     untraceable = inexactly_unlearned_peers(view.run)
     if view.source_peer in untraceable:
         why = (
             f"The influence of {view.called(view.source_peer)} cannot be traced "
             f"through an earlier request for its data; {REMEDY}."
         )
-        return h.section(_TITLE, h.tag("p", why)), Html()
+        return h.section(_TITLE, h.tag("p", why))
     own = view.influence()
     if not np.isfinite(own.norms).all():
         why = "Training diverged: the influence is not finite and cannot be drawn."
-        return h.section(_TITLE, h.tag("p", why)), Html()
+        return h.section(_TITLE, h.tag("p", why))
     of_peers: dict[int, str] = {}
 
     def keep(trace: InfluenceTrace) -> None:
@@ -76,24 +73,23 @@ def influence_sections(view: ResultsView, *, split: bool) -> tuple[Html, Html]:
         )
     words = _peer_sentences(view, own)
     heat, *curves = influence_charts.influence_charts(view, own)
-    overview = (
+    return h.section(
+        _TITLE,
         _peer_selector(view, of_peers, own.source) if of_peers else Html(),
         h.tag("p", words["reach"], id="reach", class_="lead", aria_live="polite"),
         chart(interactive_topology.topology_influence_chart(view, pairs)),
         h.tag("p", words["spread"], id="spread", class_="soft small"),
+        chart_row(*curves),
+        chart(heat),
+        json_script_element("of-peers", of_peers),
     )
-    details = chart_row(*curves), chart(heat), json_script_element("of-peers", of_peers)
-    if split:
-        return h.section(_TITLE, *overview), h.section("Influence in detail", *details)
-    return h.section(_TITLE, *overview, *details), Html()
 
 
 def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
     """Return the sentences about a peer, keyed by element id."""
     n, who = view.topology.n, view.called(trace.source)
     spread = (
-        f"A uniform share is 1/{n} of the influence. At the end of "
-        f"training, the influence of {who}'s data was spread over "
+        f"At the end of training, the influence of {who}'s data was spread over "
         f"{trace.effective_spread()[-1]:.1f} of {n} peers; its distance from uniform "
         f"was {trace.distance_to_uniform()[-1]:.3g} (0 is uniform, 1 is all at one "
         f"peer). {MEASURES[trace.mode]}"
@@ -136,8 +132,7 @@ def _peer_selector(view: ResultsView, peers: Iterable[int], first: int) -> Html:
     return h.tag(
         "div",
         h.tag("label", "Show the influence of", for_="peer"),
-        # A selection restored by the browser would not match the figures shown.
-        select_element(names, first, id="peer", class_="peer", autocomplete="off"),
+        select_element(names, first, id="peer", class_="peer"),
         class_="controls chooser",
         hidden="hidden",
     )

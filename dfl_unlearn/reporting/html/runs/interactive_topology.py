@@ -1,6 +1,7 @@
 """Interactive figure of the topology, with a round slider and selectable peers."""
 
 import base64
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
@@ -29,8 +30,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
     first_arrival_rounds,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE
-from dfl_unlearn.reporting.scales.ticks import percent
+from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE, influence_ticks
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 MOST_FRAMES = 120
@@ -44,10 +44,11 @@ BAR_BELOW = {
 }
 _MOST_BYTES = 2_500_000  # for the fractions of all pairs, one byte each
 _MOST_LINKS = 5_000  # all edges are redrawn in every frame
-_MOST_NAMES = 32  # larger networks show names on hover only
+MOST_NAMES = 32  # larger networks show names on hover only
 _LETTERS = 14
 _LEVELS = 254  # quantization levels per byte; 0 is exactly zero
 _BAND = 0.06  # part of the colour scale reserved for unreached peers
+_PEER_COLUMNS = ("peer", "fraction", "reached in round")
 _MEASURED = {
     "exact": "the exact derivative of each model",
     "norm_bound": "an upper bound for each model",
@@ -79,7 +80,7 @@ def topology_influence_chart(
         "own": encode_shares(trace.shares()[rows], n),
         "ownArrival": _arrival_rounds_json(first_arrival_rounds(trace)),
         "ownMeasured": _MEASURED[trace.mode],
-        "names": [view.called(peer) for peer in range(n)],
+        "names": [name_of_peer(view.topology.labels, peer) for peer in range(n)],
     }
     if trace.joined:
         extra["joined"] = [trace.joined.get(peer, 0) for peer in range(n)]
@@ -110,7 +111,7 @@ def topology_influence_chart(
         hook="network",
         extra=extra,
         controls=_playback_controls(len(rows), of_all=pairs is not None),
-        below=h.tag("div", class_="peers"),
+        below=h.tag("div", h.table(" ", _PEER_COLUMNS, (), (1, 2)), class_="peers"),
     )
 
 
@@ -134,6 +135,11 @@ def departed_peers(view: InfluenceView) -> set[int]:
     return {*view.topology.left, *(peer for each in leaving for peer in each.peers)}
 
 
+def has_short_numbers(labels: Sequence[str]) -> bool:
+    """Return whether the peers' names are numbers that fit into a node."""
+    return all(label.isdecimal() and len(label) <= 3 for label in labels)
+
+
 def influence_colours(n: int) -> list[list[Any]]:
     """Return plotly's colour stops, from ``colour_scale_floor`` to log10(1).
 
@@ -151,16 +157,13 @@ def influence_colours(n: int) -> list[list[Any]]:
 
 def influence_colour_bar(n: int, **more: Any) -> dict[str, Any]:
     """Return the colour bar of ``influence_colours``."""
-    ticks = [
-        t
-        for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5)
-        if t > 2 * influence_scale_floor(n)
-    ]
-    ticks = [t for t in ticks if abs(np.log10(t * n)) > 0.4]
+    ticks = influence_ticks(n)
+    # The lowest tick must leave room for the band of unreached peers.
+    ticks = {x: text for x, text in ticks.items() if x > 2 * influence_scale_floor(n)}
     nothing = colour_scale_floor(n) * (1 - _BAND / 2)
     return {
-        "tickvals": [nothing, *np.log10([*ticks, 1 / n]).round(4).tolist()],
-        "ticktext": ["none", *map(percent, ticks), f"uniform {percent(1 / n)}"],
+        "tickvals": [nothing, *np.log10(list(ticks)).round(4).tolist()],
+        "ticktext": ["none", *ticks.values()],
         "outlinewidth": 0.5,
         "outlinecolor": "var(--soft)",
         "thickness": 12,
@@ -232,15 +235,16 @@ def coloured_network(
         )
     size = float(np.clip(170 / np.sqrt(n), 5, 34))
     left = departed_peers(view)
+    numbered = has_short_numbers(network.labels) and n <= 64
     dots = {
-        **_nodes("peers", places, labelled=n <= 64),
+        **_nodes("peers", places, labelled=numbered),
         "marker": {
             "size": size,
             "symbol": ["diamond" if i in left else "circle" for i in range(n)],
             "line": {"color": "var(--rim)", "width": 0.7},
             **colours,
         },
-        "text": [str(i) for i in range(n)] if n <= 64 else None,
+        "text": list(network.labels) if numbered else None,
         "textfont": {"size": 9 if n > 24 else 12},
         "hovertemplate": "%{hovertext}<extra></extra>",
         **more,
@@ -254,17 +258,16 @@ def coloured_network(
         },
         "hoverinfo": "skip",
     }
-    names = peer_labels(network.labels)
-    if any(names) and n <= _MOST_NAMES:
+    if not numbered and n <= MOST_NAMES:
         traces.append(
             {
                 **_nodes("names", places, labelled=True),
                 "marker": {"size": size, "color": "rgba(0,0,0,0)"},  # offsets the names
                 "text": [
-                    escape_for_plotly(truncated(name, _LETTERS)) for name in names
+                    escape_for_plotly(truncated(name, _LETTERS))
+                    for name in network.labels
                 ],
                 "textposition": "bottom center",
-                "cliponaxis": False,  # the lowest names reach below the axes
                 "textfont": {"size": 10, "color": "var(--ink)"},
                 "hoverinfo": "skip",
             }
@@ -288,19 +291,17 @@ def _nodes(name: str, places: NDArray[np.float64], *, labelled: bool) -> dict[st
 
 def _playback_controls(count: int, *, of_all: bool) -> Html:
     """Return the play button, slider and direction menu, which the script reveals."""
-    ways = {"out": "its influence on others"}
-    if of_all:
-        ways["in"] = "others' influence on it"
-    menu = select_element(ways, class_="way", autocomplete="off")
+    ways = {"out": "its influence on others", "in": "others' influence on it"}
+    menu = h.tag("label", "Colour by ", select_element(ways, class_="way"))
     slider = Html(
-        '<input type="range" class="round" min="0" step="1" '
+        '<input type="range" class="round" min="0" step="1" autocomplete="off" '
         f'max="{count - 1}" value="0" aria-label="round">'
     )
     return h.tag(
         "div",
         h.tag("button", "Play", class_="button play", type="button"),
         slider,
-        h.tag("label", "Colour by ", menu),
+        menu if of_all else Html(),
         h.tag("span", "", class_="now"),
         class_="controls",
         hidden="hidden",
@@ -347,16 +348,12 @@ def _caption(view: InfluenceView, *, of_all: bool) -> str:
         words += "The influence is that of all data of a peer, not of the forget set. "
     if links > _MOST_LINKS:
         words += f"The {links:,} edges are too many to draw. "
+    words += "Fractions have a relative rounding error of a few percent."
     if of_all:
-        return words + (
-            "Click a peer, or select it above, to see whom it influenced and who "
-            "influenced it. Fractions have a relative rounding error of a few "
-            "percent."
+        words += " Click a peer to select it."
+    elif n > MOST_SOURCES and isinstance(view, ResultsView):
+        words += (
+            f" With more than {MOST_SOURCES} peers, this report stores the influence "
+            "of only one; plot(run, name, peer=...) shows any other."
         )
-    if n <= MOST_SOURCES or not isinstance(view, ResultsView):
-        return words + "Click a peer to see how much influence reached it."
-    return words + (
-        f"With more than {MOST_SOURCES} peers, this report stores the influence of "
-        "only one; click a peer to see how much reached it. In Python, plot(run, "
-        "name, peer=...) shows any other."
-    )
+    return words

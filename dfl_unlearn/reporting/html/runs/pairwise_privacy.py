@@ -8,20 +8,17 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     BAR_BELOW,
     coloured_network,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    evenly_spaced_indices,
-    format_hops,
-)
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_hops
 from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     PrivacyByPeer,
     privacy_by_peer,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.scales.ticks import axis_ticks
 from dfl_unlearn.tracing.pairwise_privacy import worst_by_hops
 
 _TITLE = "Privacy between peers"
 _BLUES = [[0, "#eef6fc"], [0.5, "#56b4e9"], [1, "#08306b"]]
-_MOST_DISTANCES = 12
 
 
 def pairwise_privacy_section(view: ResultsView) -> Html:
@@ -33,13 +30,20 @@ def pairwise_privacy_section(view: ResultsView) -> Html:
     if not privacy.rows:
         return h.section(_TITLE, h.tag("p", f"For {whose}, {privacy.loss.summary()}."))
     worst = worst_by_hops(privacy.rows)
-    shown = [worst[k] for k in evenly_spaced_indices(len(worst), _MOST_DISTANCES)]
     lead = (
         f"A peer that kept every training message it received learns about {whose} "
         f"with ε\xa0≤\xa0{_up(worst[0].epsilon)} next door"
     )
     if (far := worst[-1]).hops > 1:
         lead += f", and ε\xa0≤\xa0{_up(far.epsilon)} at {format_hops(far.hops)}"
+    rows = (
+        (
+            view.topology.labels[int(row.observer)],
+            h.Number(str(row.hops), row.hops),
+            h.Number(_up(row.epsilon), round_up(row.epsilon)),
+        )
+        for row in privacy.rows
+    )
     return h.section(
         _TITLE,
         h.tag("p", f"{lead}.", class_="lead"),
@@ -51,11 +55,8 @@ def pairwise_privacy_section(view: ResultsView) -> Html:
             class_="soft small",
         ),
         chart(_network_chart(view, privacy, whose, alt=f"{lead}.")),
-        h.table(
-            "Largest ε at each distance",
-            ["hops", "ε"],
-            [[row.hops, _up(row.epsilon)] for row in shown],
-            numbers=[1],
+        h.collapsible(
+            "Values by peer", h.table("", ("peer", "hops", "ε"), rows, (1, 2))
         ),
     )
 
@@ -71,7 +72,9 @@ def _network_chart(
         assert isinstance(row.observer, int)
         values[row.observer] = round_up(row.epsilon, 3)
         hover[row.observer] += f"<br>{format_hops(row.hops)}: ε ≤ {_up(row.epsilon)}"
-    bar = {"thickness": 12, "outlinewidth": 0.5, "tickprefix": "ε = ", **BAR_BELOW}
+    ticks = axis_ticks(0, top)
+    bar = {"thickness": 12, "outlinewidth": 0.5, **BAR_BELOW}
+    bar |= {"tickvals": list(ticks), "ticktext": [f"ε = {x}" for x in ticks.values()]}
     data, layout = coloured_network(
         view,
         view.source_peer,
@@ -97,8 +100,7 @@ def _network_chart(
         data=data,
         layout=layout,
         height=480 if n <= 24 else 560,
-        caption="The owner is circled. A darker peer may have learned more; point at "
-        "it for its ε.",
+        caption="The owner is circled. A darker peer may have learned more.",
     )
 
 

@@ -11,10 +11,10 @@ from dfl_unlearn.data.request_description import (
 from dfl_unlearn.evaluation.peer_sample import peer_sample_note
 from dfl_unlearn.evaluation.tables.metric_table import Summary
 from dfl_unlearn.reporting.html import glossary, text_formatting
-from dfl_unlearn.reporting.results.comparison_rows import VERDICT
+from dfl_unlearn.reporting.results.comparison_rows import VERDICT, Column
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
-_COSTS = "cost-"  # shown in the protocols' cost table instead
+_COSTS = "cost-"  # shown in the table of results instead
 _DEPARTURES = {
     "relay": "the peer stays in the network and relays the models of others",
     "leave": "the peer has left the network and its edges are removed",
@@ -67,8 +67,7 @@ def request_section(view: ResultsView) -> Html:
         if request.reason:
             facts.append(("Reason", request.reason))
         parts.append(h.description_list(facts))
-    names = ", ".join(view.labels)
-    return h.section("Forget request", *parts, h.tag("p", f"Protocols: {names}."))
+    return h.section("Forget request", *parts)
 
 
 def _describe_forget_set(view: ResultsView, request: ResolvedRequest) -> str:
@@ -107,16 +106,24 @@ def before_after_metrics_section(view: ResultsView) -> Html:
     """Return the section with all metrics before, after and for retraining."""
     if not view.outcomes:
         return Html()
-    head = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
-    parts = []
-    for label, table in zip(view.labels, view.tables, strict=True):
-        lines = (line for line in table.summary() if not line.metric.startswith(_COSTS))
-        caption = (
-            f"{label}: mean over peers; spread is the standard deviation over peers"
-        )
-        shown = h.table(caption, head, map(_summary_cells, lines), range(2, 7))
-        summary = f"{label}: before, after, retrained"
-        parts.append(h.collapsible(summary, shown, class_="printed"))
+    values = ("before", "after", "retrained", "spread", "worst peer")
+    head = ("protocol", "metric", "set", *values, "its name", "note")
+    lines = [
+        (label, line)
+        for label, table in zip(view.labels, view.tables, strict=True)
+        for line in table.summary()
+        if not line.metric.startswith(_COSTS)
+    ]
+    rows = ((label, *_summary_cells(line)) for label, line in lines)
+    caption = "Means over the peers; the spread is their standard deviation."
+    parts = [
+        h.collapsible(
+            "Before, after and retrained",
+            h.table(caption, head, rows, range(3, 8)),
+            class_="printed",
+        ),
+        glossary.metric_definitions(line.metric for _, line in lines),
+    ]
     if view.sampled_peers:
         note = peer_sample_note(view.run, view.sampled_peers, view.shown_metrics)
         parts.insert(0, h.tag("p", f"{note} The same holds for their worst peers."))
@@ -124,20 +131,14 @@ def before_after_metrics_section(view: ResultsView) -> Html:
 
 
 def _summary_cells(line: Summary) -> tuple[object, ...]:
-    # An AUC is a fraction, but is not conventionally shown in percent.
-    unit = "" if line.metric.endswith("-auc") else line.unit
-    worst = text_formatting.format_number(line.worst, unit)
-    if line.worst_peer is not None:
-        worst += f" (peer {line.worst_name or line.worst_peer})"
-    meaning = glossary.describe_metric(line.metric)
-    said = "" if unit == "fraction" else unit
+    column = Column.of(line.metric, line.unit)
+    values = (line.before, line.after, line.reference, line.spread, line.worst)
+    worst = "" if line.worst_peer is None else line.worst_name or line.worst_peer
+    unit = "" if line.unit == "fraction" else line.unit
     return (
-        h.join(line.metric, " ", h.tag("span", meaning, class_="gloss")),
+        line.metric,
         line.set,
-        text_formatting.format_number(line.before, unit),
-        text_formatting.format_number(line.after, unit),
-        text_formatting.format_number(line.reference, unit),
+        *(h.Number(column.format_value(value), value) for value in values),
         worst,
-        text_formatting.format_number(line.spread, unit),
-        "; ".join(word for word in (said, line.note) if word),
+        "; ".join(filter(None, (unit, line.note))),
     )

@@ -17,17 +17,18 @@ def settings_section(view: ResultsView) -> Html:
         (h.tag("code", key), h.tag("code", _format_setting(value)))
         for key, value in flatten_settings(view.config).items()
     ]
+    # A stored run has its entries sorted, and must get the same report.
     versions = run.info.get("versions", {"dfl_unlearn": dfl_unlearn.__version__})
     facts = [
         ("Run", text_formatting.run_name(view)),
         ("Digest", h.tag("code", run.digest, class_="hash")),
-        ("Versions", ", ".join(f"{k} {v}" for k, v in versions.items())),
+        ("Versions", ", ".join(f"{k} {v}" for k, v in sorted(versions.items()))),
         *(
             (
                 "BLAS" if key == "blas" else key.replace("_", " ").capitalize(),
                 _format_dict_list(value),
             )
-            for key, value in run.info.get("arithmetic", {}).items()
+            for key, value in sorted(run.info.get("arithmetic", {}).items())
         ),
     ]
     faults = _network_fault_settings(run)
@@ -45,21 +46,12 @@ def settings_section(view: ResultsView) -> Html:
     )
 
 
-def footer() -> Html:
-    """Return the report's footer."""
-    return h.tag(
-        "footer",
-        f"Written by dfl_unlearn {dfl_unlearn.__version__}. The same settings "
-        "reproduce the same digest.",
-    )
-
-
 def _network_fault_settings(run: TrainedRun) -> list[tuple[str, str]]:
     """Return the simulated network faults of training; [] if none were configured."""
     if not run.config.faults:
         return []
     seen = run.info.get("faults", {"totals": {}})["totals"]
-    counts = format_fault_counts(seen).replace("_", " ")
+    counts = format_fault_counts(dict(sorted(seen.items()))).replace("_", " ")
     broken = run.config.faults.breaks(run.config.trainer)
     return [
         ("Network faults", counts or "none occurred"),
@@ -72,7 +64,7 @@ def _format_dict_list(value: object) -> object:
     if not isinstance(value, list):
         return value
     return "; ".join(
-        " ".join(str(v) for k, v in item.items() if k != "num_threads")
+        " ".join(str(v) for k, v in sorted(item.items()) if k != "num_threads")
         for item in value
     )
 

@@ -1,7 +1,7 @@
 """Report sections with the figures ``unlearning`` and ``pictures``, without scripts."""
 
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 
 import numpy as np
@@ -10,7 +10,12 @@ from scipy.spatial import KDTree
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.html.runs.interactive_topology import (
+    MOST_NAMES,
+    has_short_numbers,
+)
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_count,
     edge_segments,
@@ -19,7 +24,7 @@ from dfl_unlearn.reporting.plots.paper.draw_topology import (
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
 from dfl_unlearn.reporting.plots.topology import fits_small_panels
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
 from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
     PeerPanel,
@@ -38,6 +43,9 @@ _TWIN = (
 _MOST_NODES = 10_000  # in all panels together
 _MOST_EDGES = 2_000  # in one panel
 _TO_SVG = np.array([500, -500])  # from positions in [-1, 1]
+_FONT = 42  # the size of names, of which a letter is about 0.6 times as wide
+_LETTERS = 12
+_SIDES = np.array([(0, 1), (0, -1), (0.6, 1), (-0.6, 1), (0.6, -1), (-0.6, -1)])
 _NUMBERED = 26  # smallest radius of a node that shows its number
 
 
@@ -52,7 +60,8 @@ def unlearning_section(view: ResultsView) -> Html:
         return Html()
     if metric := remaining_metric_of(view):
         parts = *_refutations(view, metric), h.tag("p", _TWIN), _figure(view, metric)
-        sections.append(h.section("Remaining influence", *parts))
+        place = 0 if metric in view.shown_metrics else 1  # as in the headline
+        sections.insert(place, h.section("Remaining influence", *parts))
     return h.join(*sections)
 
 
@@ -94,10 +103,21 @@ def _figure(view: ResultsView, metric: str | None) -> Html:
         class_="colour-bar",
         style=f"background-image:linear-gradient(to right,{stops})",
     )
-    width = 10 if fits_small_panels(view.topology) else 18
+    is_small = has_short_numbers(view.topology.labels) and fits_small_panels(
+        view.topology
+    )
+    width = 10 if is_small else 18
     grid = h.tag("div", *networks, class_="networks", style=f"--panel:{width}rem")
-    caption = f"Colour: {scale.caption}. Point at a peer for its value."
-    return h.tag("figure", grid, bar, h.tag("figcaption", caption))
+    caption = h.tag("figcaption", f"Colour: {scale.caption}.")
+    rows = (
+        (name, *(h.Number(column.format_value(x), x) for x in values))
+        for name, *values in zip(
+            view.topology.labels, *(panel.values for panel in panels), strict=True
+        )
+    )
+    head = ("peer", *(panel.name for panel in panels))
+    table = h.table(column.title, head, rows, range(1, len(head)))
+    return h.tag("figure", grid, bar, caption, h.collapsible("Values by peer", table))
 
 
 def _network(
@@ -106,6 +126,10 @@ def _network(
     centres = (places * _TO_SVG).round().astype(int)
     nearest = KDTree(centres).query(centres, [2], distance_upper_bound=200)[0]
     radius = int(max(0.42 * np.median(nearest.clip(max=200)), 12))
+    labels = view.topology.labels
+    is_numbered = has_short_numbers(labels)
+    if not is_numbered and len(labels) <= MOST_NAMES:
+        radius = min(radius, _FONT)  # leaves room for the names
     shapes = []
     if edge_count(panel.topology) <= _MOST_EDGES:
         lines = (edge_segments(panel.topology, places) * _TO_SVG).reshape(-1, 4)
@@ -117,13 +141,18 @@ def _network(
         hover = h.tag("title", f"{view.called(peer)}: {value}")
         fill = to_hex(colour)
         shapes.append(h.tag("circle", hover, cx=x, cy=y, r=str(radius), fill=fill))
-        if radius >= _NUMBERED:
+        if is_numbered and radius >= _NUMBERED:
             ink = "white" if is_dark(colour) else INK
-            shapes.append(h.tag("text", peer, x=x, y=y, fill=ink))
+            shapes.append(h.tag("text", labels[peer], x=x, y=y, fill=ink))
     for peer in panel.owners:
         x, y = map(str, centres[peer])
         shapes.append(h.tag("circle", cx=x, cy=y, r=str(radius + 14), class_="owner"))
     right, top = np.abs(centres).max(axis=0) + radius + 40
+    if not is_numbered:
+        others = range(len(labels)) if len(labels) <= MOST_NAMES else ()
+        named = {peer: labels[peer] for peer in (*panel.owners[:3], *others)}
+        shapes += _names(named, centres, radius)
+        right, top = right + 2 * _FONT, top + _FONT
     return h.tag(
         "svg",
         *shapes,
@@ -133,3 +162,19 @@ def _network(
         role="img",
         aria_label=f"{panel.name}: {scale.column.title}, {scale.summary(panel)}",
     )
+
+
+def _names(names: Mapping[int, str], centres: Integers, radius: int) -> Iterator[Html]:
+    """Yield each name beside its node, on the side where it covers the least."""
+    middles = centres.astype(np.float64)
+    halves = np.full(centres.shape, float(radius))  # of the boxes that are taken
+    for peer, name in names.items():
+        text = truncated(name, _LETTERS)
+        half = np.array([0.3 * len(text), 0.6]) * _FONT
+        places = centres[peer] + _SIDES * (half + radius + 8)
+        overlaps = (halves + half - np.abs(middles - places[:, None])).clip(min=0)
+        covered = overlaps.prod(axis=2).sum(axis=1)
+        x, y = place = places[covered.argmin()]
+        middles, halves = np.vstack([middles, place]), np.vstack([halves, half])
+        at = {"x": f"{x:.0f}", "y": f"{y:.0f}", "font_size": str(_FONT)}
+        yield h.tag("text", text, **at, class_="name")

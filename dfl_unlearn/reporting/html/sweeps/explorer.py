@@ -1,254 +1,209 @@
 """Interactive explorer that plots any metric of a sweep against any axis.
 
-The summary is embedded once as JSON; ``sweep.js`` draws the reader's selection.
+All values, texts and axes are prepared here; ``sweep.js`` draws the reader's selection.
+A group is one protocol and request at one point of the sweep.
 """
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn._core.html import Html
-from dfl_unlearn.evaluation.tables.metric_table import WORLDS
-from dfl_unlearn.reporting.html.document import Chart, chart, json_script_element
-from dfl_unlearn.reporting.html.glossary import describe_metric
-from dfl_unlearn.reporting.html.plotly_traces import FILLS, status_marker
-from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
-    COLOURS,
-    drop_down_menu,
-    format_guarantee,
-    format_table_number,
-    round_for_chart,
+from dfl_unlearn._core.row_names import number_repeated_names
+from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.html.document import (
+    Chart,
+    escape_for_plotly,
+    in_panels,
+    plotly_lines,
+    round_for_json,
 )
+from dfl_unlearn.reporting.html.glossary import describe_metric
+from dfl_unlearn.reporting.html.plotly_traces import (
+    FILLS,
+    axis,
+    error_bars,
+    extent,
+    status_marker,
+)
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
+    format_guarantee,
+    format_over_seeds,
+    menu_row,
+)
+from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
+from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text,
     chooses_protocol,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+    UTILITY,
     Group,
-    Place,
     SummaryLine,
     SweepLines,
+    format_axis_values,
 )
 from dfl_unlearn.reporting.results.influence_notes import mode_words
 
-MOST_VALUES = 30_000
+MOST_VALUES = 20_000
 """Maximum number of values in the explorer, about 1 MB of the report."""
-_WORLD_WORDS = ("before", "after", "retrained")
+_WORLDS: Mapping[World, str] = {
+    "after": "after",
+    "before": "before",
+    "reference": "retrained",
+}
 
 
-def explorer_figures(sweep: SweepLines) -> list[Html]:
-    """Return the scatter plot with its data, and a heat map if two axes vary."""
-    kinds = _group_by_metric(sweep.lines)
-    if not kinds:
-        return []
-    kept: list[tuple[str, str, str]] = []
-    used = 0
-    for kind, lines in kinds.items():
-        used += sum(len(line.worlds) for line in lines)
-        if kept and used > MOST_VALUES:
-            break
-        kept.append(kind)
-    names = _metric_display_names(kept)
-    for k, kind in enumerate(kept):
-        if traced := mode_words(line.influence_mode for line in kinds[kind]):
-            names[k] += f", {traced}"
-        if sweep.bound_remark(kind[0], (line.group for line in kinds[kind])):
-            names[k] += ", partly lower bounds"
-    data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
-    start = next((k for k, kind in enumerate(kept) if kind[0] == "test-accuracy"), 0)
-    left = len(kinds) - len(kept)
-    figure = Chart(
+def explorer_chart(sweep: SweepLines) -> Chart | None:
+    """Return the chart with its menus; None without results."""
+    by_metric = grouped((line.metric, line) for line in sweep.lines if line.worlds)
+    if not by_metric:
+        return None
+    kept, used = [], 0
+    for metric in sorted(by_metric, key=_menu_order):
+        if used < MOST_VALUES:
+            kept.append(by_metric[metric])
+            used += sum(len(line.worlds) for line in by_metric[metric])
+    groups = {line.group: line for lines in kept for line in lines}
+    numbers = {group: number for number, group in enumerate(groups)}
+    metrics = [_metric(sweep, lines, numbers) for lines in kept]
+    markers: list[dict[str, Any]] = []
+    across = _horizontal_axes(sweep, list(groups.values()), markers)
+    names = number_repeated_names([one["name"] for one in (*across, *metrics)])
+    left = len(by_metric) - len(kept)
+    return Chart(
         name="explorer",
         title="Any metric against any axis",
-        alt=_alt_text(kinds[kept[start]], names[start]),
+        alt=next(iter(metrics[0]["worlds"].values()))["alt"],
         data=[],
         layout={},
         height=460,
-        hook="sweepExplorer",
-        caption="One marker per point, protocol and request shows the mean over seeds; "
-        "error bars are standard deviations. Other settings have their own panels. "
-        + FILLS
-        + f" Further metrics, {left} in all, are in table.csv." * bool(left),
-        controls=_controls(sweep, names, start),
+        hook="explorer",
+        extra={
+            "metrics": metrics,
+            "across": across,
+            "markers": markers,
+            "groups": [_group(sweep, line) for line in groups.values()],
+        },
+        caption=f"Means over seeds, with one standard deviation. {FILLS}"
+        + f" Further metrics, {left} in all, are only in the table." * bool(left),
+        controls=menu_row(
+            ("explorer-metric", "Metric", names[len(across) :], 0),
+            ("explorer-world", "when", list(_WORLDS.values()), 0),
+            ("explorer-x", "against", names, min(1, len(across) - 1)),
+        ),
         below=h.tag("figcaption", "", id="explorer-words", aria_live="polite"),
     )
-    heat = _heat_map(sweep, names, start, kinds[kept[start]])
-    scatter = h.join(json_script_element("sweep-data", data), chart(figure))
-    return [scatter, heat] if heat else [scatter]
 
 
-def metric_sort_key(metric: str) -> tuple[int, str]:
-    """Return a sort key that puts the most commonly read metrics first."""
-    for rank, start in enumerate(_FIRST):
-        if metric.startswith(start):
-            return rank, metric
-    return len(_FIRST) - 1, metric
+def _menu_order(metric: str) -> tuple[bool, bool, str]:
+    """Put the test score first, and the costs last."""
+    return metric not in UTILITY, metric.startswith("cost-"), metric
 
 
-_FIRST = (
-    "test-accuracy",
-    "retain-accuracy",
-    "forget-accuracy",
-    "spectral-gap",
-    "front-time",
-    "effective-spread",
-    "epsilon-spent",
-    "consensus-distance",
-    "mia-",
-    "cost-",
-    "",
-)
-
-
-def _group_by_metric(
-    lines: Sequence[SummaryLine],
-) -> dict[tuple[str, str, str], list[SummaryLine]]:
-    """Group the lines by metric, set and unit, in display order."""
-    ordered = sorted(lines, key=lambda line: metric_sort_key(line.metric))
-    return grouped(((x.metric, x.set, x.unit), x) for x in ordered if x.worlds)
-
-
-def _metric_display_names(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
-    """Return the metrics' display names, with their set where it is ambiguous."""
-    counts = Counter(metric for metric, _, _ in kinds)
-    return [
-        metric.replace("cost-", "cost in ").replace("-", " ")
-        + (f" on the {over} set" if over and counts[metric] > 1 else "")
-        for metric, over, _ in kinds
-    ]
-
-
-def _explorer_data(
-    sweep: SweepLines,
-    kinds: dict[tuple[str, str, str], list[SummaryLine]],
-    names: Sequence[str],
+def _metric(
+    sweep: SweepLines, lines: Sequence[SummaryLine], numbers: Mapping[Group, int]
 ) -> dict[str, Any]:
-    groups: dict[Group, int] = {}
-    places: dict[Place, int] = {}
-    values = []
-    for number, lines in enumerate(kinds.values()):
-        for line in lines:
-            places.setdefault(line.group[0], len(places))
-            group = groups.setdefault(line.group, len(groups))
-            values += [
-                [
-                    number,
-                    WORLDS.index(world),
-                    group,
-                    round_for_chart(value.mean),
-                    round_for_chart(value.spread),
-                    value.count,
-                ]
-                for world, value in line.worlds.items()
-            ]
-    protocols = list(dict.fromkeys(group[1] for group in groups))
-    claims = [sweep.claims[group] for group in groups]
+    """Return a metric's name and axis, and by world and group its value and bars."""
+    column = Column.of(lines[0].metric, lines[0].unit)
+    name = column.title
+    if column.metric.startswith("cost-"):
+        name = f"cost in {column.metric.removeprefix('cost-').replace('-', ' ')}"
+    if traced := mode_words(line.influence_mode for line in lines):
+        name += f", {traced}"
+    name += sweep.bound_remark(column.metric, (line.group for line in lines))
+    worlds, traces = {}, []
+    for place, (world, when) in enumerate(_WORLDS.items()):
+        cells = {numbers[x.group]: x.worlds[world] for x in lines if world in x.worlds}
+        if not cells:
+            continue
+        means = round_for_json([cell.mean for cell in cells.values()], 6)
+        bars = error_bars(means, [cell.std for cell in cells.values()], "", column.unit)
+        texts = (format_over_seeds(cell, column) for cell in cells.values())
+        values = zip(means, bars["arrayminus"], bars["array"], texts, strict=True)
+        ends = (f(cell.mean for cell in cells.values()) for f in (min, max))
+        alt = f"{name}, {when}: from {' to '.join(map(column.format_value, ends))}."
+        worlds[place] = {"values": dict(zip(cells, values, strict=True)), "alt": alt}
+        traces.append({"y": means, "error_y": bars})
+    span = extent(traces, "y")
+    log = column.unit != "fraction" and suits_log_axis(span.tolist())
     return {
-        "axes": list(sweep.axis_names),
-        "metrics": [
-            [name, kind[2], describe_metric(kind[0])]
-            for name, kind in zip(names, kinds, strict=True)
-        ],
-        "worlds": list(_WORLD_WORDS),
-        "places": [[_json_axis_value(value) for value in place] for place in places],
-        "groups": [
-            [
-                places[place],
-                protocol,
-                request,
-                claim.words,
-                format_guarantee(claim),
-                round_for_chart(claim.certificate_epsilon),
-                int(claim.statement.holds),
-            ]
-            for (place, protocol, request), claim in zip(groups, claims, strict=True)
-        ],
-        "protocols": protocols,
-        "values": values,
-        "markers": {
-            protocol: {
-                claim.words: status_marker(claim.statement, sweep.styles[protocol], 9)
-                for claim in {claim.words: claim for claim in claims}.values()
-            }
-            for protocol in protocols
-        },
-        "colours": list(COLOURS),
-        "settings": list(sweep.setting_axes),
+        "name": name,
+        "meaning": describe_metric(column.metric),
+        "axis": axis(name, span, column.unit, log=log),
+        "worlds": worlds,
     }
 
 
-def _json_axis_value(value: Any) -> Any:
-    """Return an axis value as a number or a string."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        return axis_value_text(value)
-    return value
+def _group(sweep: SweepLines, line: SummaryLine) -> dict[str, Any]:
+    place, _, request = line.group
+    setting = format_axis_values(sweep.axis_names, place)
+    hover = plotly_lines(line.name, setting, request, format_guarantee(line.claim))
+    return {"hover": hover, "holds": line.claim.statement.holds}
 
 
-def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
-    across = ["protocol", "epsilon of the certificate", *sweep.axis_names, *names]
-    colours = ["protocol", "guarantee", *sweep.axis_names]
-    first = next(
-        (k + 2 for k, a in enumerate(sweep.axes) if not chooses_protocol(a)), 0
+def _horizontal_axes(
+    sweep: SweepLines, groups: Sequence[SummaryLine], markers: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return the protocol, each setting and ε as an axis; collect their ``markers``."""
+
+    def placed(
+        title: str, values: Sequence[Any], names: Sequence[str], own: int | None = None
+    ) -> dict[str, Any]:
+        """Return an axis, and each group's place, panel, series and marker."""
+        others = [k for k in sweep.setting_axes if k != own]
+        words = [sweep.axis_names[k] for k in others]
+        titles = [format_axis_values(words, line.values_on(others)) for line in groups]
+        panels = {title: k for k, title in enumerate(dict.fromkeys(titles))}
+        scale, places = _scale(title, values)
+        styles, points = method_styles(names), []
+        for line, x, panel, name in zip(groups, places, titles, names, strict=True):
+            style = replace(styles[name], colour=sweep.styles[line.name].colour)
+            marker = status_marker(line.claim.statement, style, 9)
+            if marker not in markers:
+                markers.append(marker)
+            points.append(
+                [x, panels[panel], escape_for_plotly(name), markers.index(marker)]
+            )
+        grid = in_panels(list(panels)) if len(panels) > 1 else {}
+        return {"name": title, "axis": scale, "points": points, **grid}
+
+    names = [_series_name(sweep, line, None) for line in groups]
+    axes = [placed("protocol", names, names)]
+    for k, path in enumerate(sweep.axes):
+        if not chooses_protocol(path):
+            names = [_series_name(sweep, line, k) for line in groups]
+            values = [line.group[0][k] for line in groups]
+            axes.append(placed(sweep.axis_names[k], values, names, k))
+    epsilons = [line.claim.certificate_epsilon or "" for line in groups]
+    if any(epsilons):
+        names = [line.name for line in groups]
+        axes.append(placed("epsilon of the certificate", epsilons, names))
+    return axes
+
+
+def _series_name(sweep: SweepLines, line: SummaryLine, along: int | None) -> str:
+    """Name a protocol with its varied settings, except the axis ``along``."""
+    settings = (
+        f"{sweep.axis_names[k]}={axis_value_text(line.group[0][k])}"
+        for k, path in enumerate(sweep.axes)
+        if k != along
+        and path.startswith("unlearning")
+        and not chooses_protocol(path)
+        and not sweep.is_of_others(path, line.group[1])
     )
-    return _menu_row(
-        drop_down_menu("explorer-metric", "Metric", names, start),
-        drop_down_menu("explorer-world", "when", _WORLD_WORDS, 1),
-        drop_down_menu("explorer-x", "against", across, first),
-        drop_down_menu("explorer-colour", "coloured by", colours),
-    )
+    return " ".join([sweep.results[line.group].rows["after"].method, *settings])
 
 
-def _menu_row(*menus: Html) -> Html:
-    return h.tag("div", *(h.tag("span", menu) for menu in menus), class_="controls")
-
-
-def _heat_map(
-    sweep: SweepLines, names: Sequence[str], start: int, lines: Sequence[SummaryLine]
-) -> Html:
-    """Return the heat map; empty unless two axes have several values."""
-    varied = [
-        k
-        for k in range(len(sweep.axes))
-        if len({place[k] for place in sweep.places}) > 1
-        and not chooses_protocol(sweep.axes[k])
-    ]
-    if len(varied) < 2:
-        return Html()
-    protocols = list(dict.fromkeys(line.group[1] for line in lines))
-    figure = Chart(
-        name="heat",
-        title="Heat map over two axes",
-        alt=_alt_text(lines, names[start]),
-        data=[],
-        layout={},
-        height=420,
-        hook="sweepHeat",
-        caption="Means over seeds. If other axes also vary or a protocol has several "
-        "requests, a cell is the mean of its points and shows their number.",
-        controls=_menu_row(
-            drop_down_menu("heat-metric", "Metric", names, start),
-            drop_down_menu("heat-world", "when", _WORLD_WORDS, 1),
-            drop_down_menu("heat-protocol", "of", protocols),
-            drop_down_menu("heat-x", "across", sweep.axis_names, varied[0]),
-            drop_down_menu("heat-y", "down", sweep.axis_names, varied[1]),
-        ),
-        below=h.tag("figcaption", "", id="heat-words", aria_live="polite"),
-    )
-    return chart(figure)
-
-
-def _alt_text(lines: Sequence[SummaryLine], name: str) -> str:
-    """Describe the range of a metric for each protocol."""
-    ranges: dict[str, list[float]] = {}
-    for line in lines:
-        value = line.after or next(iter(line.worlds.values()))
-        ranges.setdefault(line.group[1], []).append(value.mean)
-    unit = lines[0].unit
-    said = [
-        f"{protocol} {format_table_number(min(values), unit)} to "
-        f"{format_table_number(max(values), unit)} over {len(values)} points"
-        for protocol, values in ranges.items()
-    ]
-    return f"{name} after the request: {'; '.join(said)}."
+def _scale(title: str, values: Sequence[Any]) -> tuple[dict[str, Any], list[Any]]:
+    """Return an axis of numbers or of names, and the values on it; "" has no place."""
+    known = [value for value in values if value != ""]
+    if known and all(type(value) in (int, float) for value in known):
+        unit = "integer" * all(type(value) is int for value in known)
+        scale = axis(title, known, unit, log=suits_log_axis(known))
+        return scale, [None if value == "" else value for value in values]
+    texts = [escape_for_plotly(axis_value_text(value)) or None for value in values]
+    return {"title": {"text": escape_for_plotly(title)}, "type": "category"}, texts

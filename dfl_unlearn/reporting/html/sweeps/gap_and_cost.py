@@ -2,9 +2,12 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import chain
+
+import numpy as np
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.html.document import Chart, in_panels, log_axis
+from dfl_unlearn.reporting.html.document import Chart, in_panels
 from dfl_unlearn.reporting.html.plotly_traces import (
     FILLS,
     Trace,
@@ -12,19 +15,24 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     marker_trace,
     reference_line,
     status_marker,
+    widen_hidden,
 )
-from dfl_unlearn.reporting.html.sweeps.markers_and_menus import GREY, percent
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import horizontal_line
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    Series,
+    horizontal_line,
+)
 from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
     CHEAPEST,
     CostPanel,
+    CostPoint,
     gap_panels,
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
+from dfl_unlearn.reporting.scales.ticks import percent
 
 _MOST_PANELS = 12
 
@@ -37,53 +45,55 @@ def gap_and_cost_chart(table: BenchmarkTable) -> Chart | None:
         return None
     if not (panels := every[:_MOST_PANELS]):
         return None
-    styles = method_styles(name for panel in panels for name, _, _ in panel.points())
-    costs = [cost for panel in panels for _, _, one in panel.points() for cost in one.x]
+    results = [_results(panel) for panel in panels]
+    styles = method_styles(point.name for own in results for point in own)
+    costs = [max(point.cost, CHEAPEST) for own in results for point in own]
     ends = min(costs) / 1.6, max(costs) * 1.6
-    across = log_axis(*ends) | {"tickformat": "~%"}
-    layout = {
-        "xaxis": axis("gradients relative to retrain", **across),
-        "yaxis": axis(panels[0].column.title, tickformat="~%"),
-        "hovermode": "closest",
-    }
-    tops = [1.1 * panel.largest for panel in panels]
-    ranges = [{"range": [-0.06 * top, top]} for top in tops]
+    xaxis = axis("gradients relative to retrain", ends, "fraction", log=True, margin=0)
+    top = max(panel.largest for panel in panels)
+    yaxis = axis(panels[0].column.title, [0, top], "fraction")
+    traces = [_traces(panel, styles, ends) for panel in panels]
+    for own in traces:
+        widen_hidden(own, xaxis, yaxis)
     left = len(every) - len(panels)
     return Chart(
         name="methods",
         title="Gap to retraining against cost",
         alt=_alt_text(panels[0]),
-        data=[
-            trace | {"panel": k}
-            for k, panel in enumerate(panels)
-            for trace in _traces(panel, styles, ends)
-        ],
-        layout=layout | in_panels([panel.title for panel in panels], yaxes=ranges),
+        data=[trace | {"panel": k} for k, own in enumerate(traces) for trace in own],
+        layout={"xaxis": xaxis, "yaxis": yaxis} | in_panels([p.title for p in panels]),
         caption=f"The gap is the {panels[0].column.meaning}, averaged over the seeds. "
-        f"A cost below {percent(CHEAPEST)} is drawn there. {FILLS}"
-        + f" The table has {left} more settings."
-        * bool(left),
+        + f"A cost below {percent(CHEAPEST)} is drawn there. "
+        * bool(min(costs) <= CHEAPEST)
+        + FILLS
+        + f" The table has {left} more settings." * bool(left),
     )
+
+
+def _results(panel: CostPanel) -> list[CostPoint]:
+    retrain = CostPoint(1.0, panel.retrained, panel.retraining, panel.retraining_name)
+    return [*chain(*panel.lines.values()), retrain]
 
 
 def _traces(
     panel: CostPanel, styles: Mapping[str, MethodStyle], ends: Sequence[float]
 ) -> list[Trace]:
     hover = "gap %{y:.1%} for %{x:.1%} of the gradients"
-    traces = [
-        marker_trace(series, status_marker(claim, styles[name], 10), hover)
-        for name, claim, series in panel.points()
-    ]
+    traces = []
+    for cost, gap, claim, name in _results(panel):
+        point = Series(f"{name} ({claim})", *np.array([[max(cost, CHEAPEST)], [gap]]))
+        traces.append(
+            marker_trace(point, status_marker(claim, styles[name], 10), hover)
+        )
     if math.isfinite(panel.untouched):
         line = horizontal_line("no unlearning", panel.untouched, ends)
-        traces.append(reference_line(line, GREY, ".1%", "dot"))
+        traces.append(reference_line(line, "var(--soft)", ".1%", "dot"))
     return traces
 
 
 def _alt_text(panel: CostPanel) -> str:
     said = (
         f"{name} has a gap of {percent(gap)} for {percent(cost)} of the gradients"
-        for name, line in panel.lines.items()
-        for cost, gap, _ in line
+        for cost, gap, _, name in _results(panel)
     )
     return f"{panel.title}: {'; '.join(said)}."

@@ -3,14 +3,15 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, plotly_lines
-from dfl_unlearn.reporting.html.plotly_traces import Trace, axis
-from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
-    COLOURS,
-    error_bars,
-    layout_with_legend_below,
-    round_for_chart,
+from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.reporting.html.document import (
+    Chart,
+    escape_for_plotly,
+    in_panels,
+    plotly_lines,
+    round_for_json,
 )
+from dfl_unlearn.reporting.html.plotly_traces import Trace, axis, error_bars, extent
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     format_seeds,
     suits_log_axis,
@@ -21,6 +22,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
     describe_correlations,
 )
 from dfl_unlearn.reporting.results.influence_notes import mixed_modes_note, mode_words
+from dfl_unlearn.reporting.scales.colours import CURVES
 
 _FORMS = ("circle", "square", "diamond", "triangle-up", "cross", "star", "hexagon")
 
@@ -32,20 +34,18 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
     points = [point for panel in panels for point in panel.points]
     families = list(dict.fromkeys(point.family for point in points))
     largest = max(1, *(point.peers for point in points))
-    data, layout, named = [], layout_with_legend_below(), set()
+    data, yaxes = [], []
     for k, panel in enumerate(panels):
-        n = str(k + 1) if k else ""
-        for number, family in enumerate(families):
-            if own := [point for point in panel.points if point.family == family]:
-                trace = _family_trace(own, panel.name, number, largest)
-                trace["showlegend"] = family not in named
-                data.append(trace | {"xaxis": f"x{n}", "yaxis": f"y{n}"})
-                named.add(family)
-        x = _axis("spectral gap", [point.gap.mean for point in points])
-        y = _axis(f"{panel.name}, {panel.unit}", [p.value.mean for p in panel.points])
-        domain = [0.54 * k, 0.54 * k + 0.46] if len(panels) > 1 else [0, 1]
-        layout[f"xaxis{n}"] = x | {"anchor": f"y{n}", "domain": domain}
-        layout[f"yaxis{n}"] = y | {"anchor": f"x{n}"}
+        networks = grouped((f"{p.family}, {p.peers} peers", p) for p in panel.points)
+        traces = [
+            _network_trace(
+                name, own, panel.name, families.index(own[0].family), largest
+            )
+            for name, own in networks.items()
+        ]
+        data += [trace | {"panel": k} for trace in traces]
+        yaxes.append(_axis(f"{panel.name}, {panel.unit}", traces, "y"))
+    layout = {"xaxis": _axis("spectral gap", data, "x")}
     modes = {point.influence_mode for point in points}
     caption = (
         "One marker per topology and requester, sized by the number of peers. "
@@ -61,43 +61,43 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
         title="How fast influence spreads, against the spectral gap",
         alt=f"{words} {_describe_extremes(panels[0])}",
         data=data,
-        layout=layout,
-        height=440,
+        layout=layout | in_panels([""], each=len(panels), yaxes=yaxes),
         caption=f"{caption} {words} {mixed_modes_note(modes)}".strip(),
     )
 
 
-def _axis(title: str, values: Sequence[float]) -> dict[str, Any]:
-    scale = {"type": "log", "dtick": "D2"} if suits_log_axis(values) else {}
-    return axis(title, rangemode="tozero", **scale)
+def _axis(title: str, traces: Sequence[Trace], along: str) -> dict[str, Any]:
+    values = extent(traces, along).tolist()
+    log = suits_log_axis(values)
+    return axis(title, values if log else [0, *values], log=log)
 
 
-def _family_trace(
-    points: list[NetworkPoint], name: str, number: int, largest: int
+def _network_trace(
+    name: str, points: list[NetworkPoint], metric: str, family: int, largest: int
 ) -> Trace:
-    colour, family = COLOURS[number % len(COLOURS)], escape_for_plotly(points[0].family)
+    colour = CURVES[family % len(CURVES)]
+    x, y = [p.gap.mean for p in points], [p.value.mean for p in points]
     return {
         "type": "scatter",
         "mode": "markers",
-        "name": family,
-        "legendgroup": family,
-        "x": [round_for_chart(p.gap.mean) for p in points],
-        "y": [round_for_chart(p.value.mean) for p in points],
-        "error_x": error_bars((p.gap.spread for p in points), colour),
-        "error_y": error_bars((p.value.spread for p in points), colour),
+        "name": escape_for_plotly(name),
+        "x": round_for_json(x, 6),
+        "y": round_for_json(y, 6),
+        "error_x": error_bars(x, [p.gap.std for p in points], colour),
+        "error_y": error_bars(y, [p.value.std for p in points], colour),
         "marker": {
-            "symbol": _FORMS[number % len(_FORMS)],
+            "symbol": _FORMS[family % len(_FORMS)],
             "color": colour,
-            "size": [round(7 + 11 * (p.peers / largest) ** 0.5, 1) for p in points],
+            "size": round(7 + 11 * (points[0].peers / largest) ** 0.5, 1),
             "opacity": 0.85,
             "line": {"width": 1, "color": "var(--paper)"},
         },
         "text": [
             plotly_lines(
-                f"{p.family}, {p.peers} peers",
+                name,
                 f"influence of {p.setting}",
                 f"spectral gap {p.gap.mean:.4g}",
-                f"{name} {p.value.mean:.4g}"
+                f"{metric} {p.value.mean:.4g}"
                 + ("" if p.value.spread is None else f" ± {p.value.spread:.2g}"),
                 format_seeds([p.value.count]),
             )

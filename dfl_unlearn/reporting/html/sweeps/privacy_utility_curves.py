@@ -3,29 +3,32 @@
 import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
-from dfl_unlearn._core import html as h
-from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, plotly_lines
+from dfl_unlearn.reporting.html.document import (
+    Chart,
+    escape_for_plotly,
+    plotly_lines,
+    round_for_json,
+)
 from dfl_unlearn.reporting.html.plotly_traces import (
     FILLS,
     Trace,
     axis,
+    error_bars,
+    extent,
     method_colour,
     reference_line,
     status_marker,
+    widen_hidden,
 )
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
-    GREY,
-    INK,
-    drop_down_menu,
-    error_bars,
-    format_accuracy_or_error,
     format_guarantee,
     format_over_seeds,
-    layout_with_legend_below,
-    round_for_chart,
+    menu_row,
 )
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
@@ -39,6 +42,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     epsilon_scale,
     panels_with_epsilon,
 )
+from dfl_unlearn.reporting.scales.ticks import tick_labels
 
 _LEGEND_LETTERS = 36  # per line; fits a small screen
 
@@ -50,78 +54,86 @@ def privacy_utility_chart(
     shown = panels_with_epsilon(panels)
     if not shown:
         return None
-    score = shown[0].first.metric.replace("-", " ").capitalize()
+    column = Column.of(shown[0].first.metric, shown[0].first.unit)
     curves = (own for panel in shown for own in panel.lines_by_protocol.values())
     notes = "".join(f" {note}" for note in flat_line_notes(curves))
-    variants = [_panel_variant(sweep, panel) for panel in shown]
+    traces = [_traces(sweep, panel, column) for panel in shown]
+    # All settings share their axes, so that a change of the menu compares them.
+    scale, every = epsilon_scale(shown), list(chain(*traces))
+    ends = scale.values[0] / 1.3, scale.values[-1] * 1.3
+    xaxis = axis(f"{scale.name} (smaller is stronger)", ends, log=True, margin=0)
+    if len(scale.values) <= MOST_TICKS:
+        xaxis |= {"tickvals": scale.values, "ticktext": tick_labels(scale.values)}
+    layout = {
+        "xaxis": xaxis,
+        "yaxis": axis(column.title, extent(every, "y"), column.unit),
+    }
+    variants = [
+        _variant(panel.title(sweep), own, layout, _alt_text(panel, column))
+        for panel, own in zip(shown, traces, strict=True)
+    ]
     first = Chart(
         name="privacy-utility",
-        title=f"{score} against epsilon",
+        title=f"{column.title[:1].upper()}{column.title[1:]} against epsilon",
         **{key: variants[0][key] for key in ("alt", "data", "layout")},
-        caption="Means over seeds; error bars are one standard deviation and are "
-        "omitted for a single seed. "
-        f"{FILLS} Its epsilon is nominal. Protocols without an epsilon are shown on "
-        f"the right. Click a name to hide it and rescale the axis.{notes}",
+        caption=f"Means over seeds, with one standard deviation. {FILLS}{notes}",
     )
     if len(variants) == 1:
         return first
     names = [variant["name"] for variant in variants]
-    menu = drop_down_menu("privacy-utility-choice", "Setting", names)
-    controls = h.tag("div", menu, class_="controls")
-    return replace(
-        first, hook="variants", extra={"variants": variants}, controls=controls
-    )
+    menu = menu_row(("privacy-utility-choice", "Setting", names, 0))
+    return replace(first, hook="variants", extra={"variants": variants}, controls=menu)
 
 
-def _panel_variant(sweep: SweepLines, panel: PrivacyPanel) -> dict[str, Any]:
-    name, scale = panel.title(sweep), epsilon_scale([panel])
-    digits, ticks = (".1%", ".0%") if panel.first.unit == "fraction" else (".4g", "")
-    data = [reference_line(series, INK, digits) for series in panel.retrained]
-    data += [
-        reference_line(series, GREY, digits, "dot") | {"visible": "legendonly"}
-        for series in panel.before
+def _traces(sweep: SweepLines, panel: PrivacyPanel, column: Column) -> list[Trace]:
+    digits = ".1%" if column.unit == "fraction" else ".4g"
+    return [
+        *(reference_line(series, "var(--ink)", digits) for series in panel.retrained),
+        *(reference_line(one, "var(--soft)", digits, "dot") for one in panel.before),
+        *(_trace(curve, sweep.styles[curve.method], column) for curve in panel.curves),
     ]
-    data += [_trace(curve, sweep.styles[curve.method]) for curve in panel.curves]
-    layout = layout_with_legend_below(
-        xaxis=axis(f"{scale.name} (smaller is stronger)", type="log", domain=[0, 1]),
-        yaxis=axis(panel.first.metric.replace("-", " "), tickformat=ticks),
-    )
-    exact = {"tickvals": scale.values, "ticktext": [f"{x:g}" for x in scale.values]}
-    layout["xaxis"] |= exact if len(scale.values) <= MOST_TICKS else {"dtick": "D2"}
-    layout["legend"]["y"] = -0.3
-    if name:  # for print, where the menu is hidden
-        layout["margin"]["t"] = 30
-        layout["title"] = {
-            "text": escape_for_plotly(name),
-            "font": {"size": 12},
-            "x": 0.02,
-            "y": 0.99,
-            "yanchor": "top",
+
+
+def _variant(
+    name: str, data: list[Trace], axes: dict[str, Any], alt: str
+) -> dict[str, Any]:
+    """Return the figure of one setting."""
+    over_epsilon = [trace for trace in data if trace.get("xaxis") != "x2"]
+    widen_hidden(over_epsilon, axes["xaxis"], axes["yaxis"])
+    layout = axes | {"margin": {"l": 60, "r": 15, "t": 30, "b": 45}}
+    # The title is for print, where the menu is hidden.
+    layout["title"] = {"text": escape_for_plotly(name), "font": {"size": 12}, "x": 0.02}
+    if others := {trace["x"][0] for trace in data if trace.get("xaxis") == "x2"}:
+        layout["xaxis"] = axes["xaxis"] | {"domain": [0, 0.84]}
+        layout["xaxis2"] = {
+            "title": {"text": "no ε"},
+            "type": "category",
+            "domain": [0.88, 1],
+            "range": [-0.5, len(others) - 0.5],
+            "showticklabels": False,
+            "showgrid": False,
         }
-    if not all(curve.x for curve in panel.curves):
-        layout["xaxis"]["domain"] = [0, 0.84]
-        layout["xaxis2"] = axis("no ε", type="category", domain=[0.88, 1])
-        layout["xaxis2"] |= {"showticklabels": False, "showgrid": False}
-    alt = f"With {name}: " * bool(name) + _alt_text(panel)
+    alt = f"With {name}: " * bool(name) + alt
     return {"name": name, "data": data, "layout": layout, "alt": alt}
 
 
-def _trace(curve: SweepCurve, style: MethodStyle) -> Trace:
+def _trace(curve: SweepCurve, style: MethodStyle, column: Column) -> Trace:
     claim = curve.claims[0]
     look, colour = status_marker(claim, style, 10), method_colour(style)
     dash = "solid" if claim.holds or not claim.status else "dot"
+    means, spreads = [x.mean for x in curve.values], [x.std for x in curve.values]
     return {
         "type": "scatter",
         "mode": "lines+markers" if curve.can_connect_points else "markers",
         "name": plotly_lines(*textwrap.wrap(_label(curve), _LEGEND_LETTERS)),
-        "x": [*map(round_for_chart, curve.x)]
+        "x": round_for_json(curve.x, 6)
         or [escape_for_plotly(curve.name)] * len(curve.lines),
         "xaxis": "x" if curve.x else "x2",
-        "y": [round_for_chart(value.mean) for value in curve.values],
-        "error_y": error_bars((value.spread for value in curve.values), colour),
+        "y": round_for_json(means, 6),
+        "error_y": error_bars(means, spreads, colour, column.unit),
         "marker": look,
         "line": {"color": colour, "dash": dash, "width": 1.8},
-        "text": [_hover(curve.name, line) for line in curve.lines],
+        "text": [_hover(curve.name, line, column) for line in curve.lines],
         "hovertemplate": "%{text}<extra></extra>",
     }
 
@@ -135,20 +147,20 @@ def _label(curve: SweepCurve) -> str:
     return label + curve.privacy_remark
 
 
-def _hover(name: str, line: SummaryLine) -> str:
+def _hover(name: str, line: SummaryLine, column: Column) -> str:
     value = line.worlds["after"]
     lacking = f"only {value.count} of {line.asked} seeds"
     seeds = "" if value.count == line.asked else lacking
     return plotly_lines(
-        name, format_over_seeds(value, line.unit), format_guarantee(line.claim), seeds
+        name, format_over_seeds(value, column), format_guarantee(line.claim), seeds
     )
 
 
-def _alt_text(panel: PrivacyPanel) -> str:
+def _alt_text(panel: PrivacyPanel, column: Column) -> str:
     """Return a panel's alternative text, with its key numbers."""
 
     def score(line: SummaryLine) -> str:
-        return format_accuracy_or_error(line.worlds["after"].mean, line.unit)
+        return column.format_value(line.worlds["after"].mean)
 
     words = []
     for name, lines in panel.lines_by_protocol.items():

@@ -31,6 +31,7 @@ class CostPoint(NamedTuple):
     cost: float
     value: float
     claim: GuaranteeStatement
+    name: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +113,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
             is_rival = row.world == "after" and method_of(row.protocol) != "retrain"
             if is_rival and "gap" in row.scores:
                 cost = row.scores[gradients] / max(1, retrain[gradients])
-                point = CostPoint(cost, row.scores["gap"], row.statement)
+                point = CostPoint(cost, row.scores["gap"], row.statement, row.method)
                 lines.setdefault(name, []).append(point)
         panels.append(
             CostPanel(

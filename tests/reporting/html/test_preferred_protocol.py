@@ -1,0 +1,65 @@
+import re
+
+import pytest
+from results.handmade import certificate
+from results.made_sweep import claimed, make_sweep, row
+from results.sweep_samples import NEWTON, TUNE, WALK
+
+from dfl_unlearn.reporting.report import report_page
+
+# Each protocol's test accuracy, attack success rate and gradients.
+USUAL = {
+    "newton-fisher": (0.895, 0.01, 200),
+    "rr-du": (0.9, 0.0, 300),
+    "fine-tune": (0.9, 0.0, 10),  # the cheapest, but without a guarantee
+    "retrain": (0.9, 0.0, 1000),
+}
+
+
+def preferred(tmp_path, *changes, status="certified"):
+    """Return the advice of a study with one setting for each of the changes."""
+
+    def rows(point, seed):
+        found = []
+        for name, values in (USUAL | changes[point["training.rounds"] - 1]).items():
+            metrics = "test-accuracy", "attack-success", "cost-gradient-evaluations"
+            for metric, value in zip(metrics, values, strict=True):
+                found.append(row(metric, value, protocol=name))
+        return found
+
+    attempts = [
+        (NEWTON, claimed(1.0, status)),
+        (WALK, claimed(1.0)),
+        (TUNE, None),
+        ({"use": "retrain"}, certificate("exact")),
+    ]
+    axes = {"training.rounds": list(range(1, len(changes) + 1))}
+    root = make_sweep(tmp_path / "made", axes, rows, (0,), attempts=lambda *_: attempts)
+    return re.findall(r"<b>Prefer (\S+)", report_page(root))
+
+
+@pytest.mark.parametrize(
+    ("newton", "expected"),
+    [
+        ((0.895, 0.01, 200), "newton-fisher"),
+        ((0.885, 0.01, 200), "rr-du"),
+        ((0.895, 0.03, 200), "rr-du"),
+        ((0.895, 0.01, 400), "rr-du"),
+    ],
+)
+def test_the_cheapest_protocol_that_can_replace_retraining_is_preferred(
+    tmp_path, newton, expected
+):
+    assert preferred(tmp_path, {"newton-fisher": newton}) == [expected]
+
+
+def test_a_heuristic_result_is_never_preferred(tmp_path):
+    assert preferred(tmp_path, {}, status="heuristic") == ["rr-du"]
+
+
+def test_nothing_is_advised_if_retraining_is_the_cheapest(tmp_path):
+    assert not preferred(tmp_path, {"retrain": (0.9, 0.0, 100)})
+
+
+def test_nothing_is_advised_if_the_settings_disagree(tmp_path):
+    assert not preferred(tmp_path, {}, {"rr-du": (0.9, 0.0, 100)})
