@@ -28,6 +28,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_works_without_owner,
 )
+from dfl_unlearn.unlearning.weight_decay import decay_as_l2
 
 
 def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> None:
@@ -45,6 +46,7 @@ def check_run_request_and_budget(
     protocol = variant.protocol
     check_multiple_peers(run.topology, variant.method)
     check_training_config(protocol, run.config)
+    _check_minimizes_training_objective(protocol, run)
     reading = {"assume_stationary": protocol.assume_stationary}
     check_works_without_owner(run, request, reading)
     if protocol.noise_mode == "secure":
@@ -52,6 +54,20 @@ def check_run_request_and_budget(
     variant.check(run, request)
     mechanism = variant.planned_release(run).mechanism(run.model.size)
     check_privacy_budget(run, request, [mechanism], protocol.scope)
+
+
+def _check_minimizes_training_objective(
+    protocol: NewtonFields, run: TrainedRun
+) -> None:
+    """Reject a solution for the minimizer of F if training had a further penalty."""
+    is_strongly_convex = run.model.convex and run.model.l2 > 0
+    solves = is_strongly_convex and protocol.noise_placement == "broadcast_model"
+    if solves and (decay := decay_as_l2(run)):
+        raise UnsupportedRequestError(
+            "weight_decay: must be 0 for the Newton correction of a strongly convex "
+            f"model, whose target has only the penalty l2, got {decay:g}; use "
+            "fast-retrain, or train with that decay added to the model's l2"
+        )
 
 
 def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> None:

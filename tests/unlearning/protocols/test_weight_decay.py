@@ -1,9 +1,10 @@
-"""Fast retraining regularizes as the run's weight decay did."""
+"""Protocols that fit a model anew regularize as the run's weight decay did."""
 
 import pytest
 from torch import nn
 
 import dfl_unlearn as dfl
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.zoo import logistic
 
 DATA = dfl.PeerData.load("gaussian-classes", peers=4)
@@ -41,3 +42,22 @@ def test_a_decoupled_decay_is_followed_by_repeating_the_training(kind):
     outcome = dfl.unlearn(run, REQUEST, "fast-retrain")
     assert outcome.chosen["solver"] == "gossip"
     assert outcome.state.params.equal(dfl.unlearn(run, REQUEST, "retrain").state.params)
+
+
+def test_the_walk_of_rr_du_follows_the_decay():
+    runs = [
+        trained("convex", l2, weight_decay=decay)
+        for l2, decay in ((0.125, 0.25), (0.375, 0.0), (0.125, 0.0))
+    ]
+    decayed, penalized, plain = (dfl.unlearn(x, REQUEST, "rr-du").state for x in runs)
+    error = (decayed.params - penalized.params).norm()
+    assert error < 0.2 * (plain.params - penalized.params).norm()
+
+
+def test_the_newton_correction_refuses_a_target_without_the_decay():
+    with pytest.raises(UnsupportedRequestError, match=r"^weight_decay: .* got 0\.25"):
+        dfl.unlearn(
+            trained("convex", 0.125, weight_decay=0.25), REQUEST, "newton-fisher"
+        )
+    outcome = dfl.unlearn(trained("convex", 0.375), REQUEST, "newton-fisher")
+    assert outcome.certificate.status == "certified"
