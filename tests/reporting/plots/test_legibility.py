@@ -24,6 +24,7 @@ from dfl_unlearn import (
     DpGossip,
     ForgetRequest,
     benchmark,
+    compare,
     rank_peers,
     simulate,
     unlearn,
@@ -53,6 +54,7 @@ EVERY_PLOT = [
     ("study", "lines", {"axis": "spectral-gap"}),
     ("study", "recovery", {}),
     ("study", "gap-cost", {}),
+    ("stream", "requests", {}),
     ("ranking", "ranking", {}),
 ]
 VARIANTS = [
@@ -136,6 +138,12 @@ def study():
         protocols=["fine-tune", "retrain"],
         seeds=[0],
     )
+
+
+@pytest.fixture(scope="module")
+def stream(ranking):
+    requests = [ForgetRequest.samples(peer, [0, 1]) for peer in (2, 0, 1)]
+    return compare(ranking.run, requests, ["fine-tune", "retrain"])
 
 
 @pytest.fixture(scope="module")
