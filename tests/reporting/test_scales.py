@@ -72,7 +72,7 @@ def test_an_axis_of_shares_passes_its_range_only_with_its_data(values):
     ("metric", "unit", "values", "labels"),
     [
         ("remaining-influence", "fraction", [0, 0.4, 1.19, 4.13], "0 %|100 %|500 %"),
-        ("remaining-influence", "fraction", [0, 0.3, 0.9], "0 %|100 %|200 %"),
+        ("remaining-influence", "fraction", [0, 0.3, 1.1], "0 %|60 %|120 %"),
         ("test-accuracy", "fraction", [0.91, 0.93, 0.97], "90 %|95 %|100 %"),
         ("test-loss", "", [0.12341, 0.12349], "0.12341|0.12345|0.12349"),
         ("parameter-distance", "", [0.001, 0.1, 10], "0.001|0.1|10"),

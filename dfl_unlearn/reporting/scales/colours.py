@@ -134,9 +134,15 @@ def _norm_through(values: Sequence[float]) -> Normalize:
 
 
 def _remaining_norm(high: float) -> Normalize:
-    """Return a scale that is linear up to 100 % in its middle, then logarithmic."""
-    decade = 10.0 ** math.floor(math.log10(max(high, 1)))
-    top = max(2, decade * math.ceil(high / decade))
+    """Return a scale from 0 to at least 100 %.
+
+    Beyond 200 %, its upper half is logarithmic and starts at 100 %, so that a few large
+    values do not make all others pale.
+    """
+    if high <= 2:
+        return Normalize(0, max(1, math.ceil(5 * high - 1e-6) / 5))
+    decade = 10.0 ** math.floor(math.log10(high))
+    top = decade * math.ceil(high / decade)
     return _norm_through([*np.linspace(0, 1, 9)[:-1], *np.geomspace(1, top, 9)])
 
 
