@@ -12,10 +12,7 @@ from matplotlib.font_manager import FontProperties
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.influence_course import draw_course
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    draw_coloured_topology,
-    node_positions,
-)
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_coloured_topology
 from dfl_unlearn.reporting.plots.paper.figure import MARGIN, add_title
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
@@ -30,6 +27,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_course import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, INFLUENCE, INK
+from dfl_unlearn.reporting.scales.layouts import node_positions
 from dfl_unlearn.reporting.scales.ticks import percent
 
 # All lengths are in inches.

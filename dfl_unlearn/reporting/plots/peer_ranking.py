@@ -15,10 +15,7 @@ from dfl_unlearn.reporting.plots._style import (
     number_axis,
     peer_label,
 )
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    draw_coloured_topology,
-    node_positions,
-)
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_coloured_topology
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
     keep_rows,
@@ -33,6 +30,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.colours import GREY, INK
+from dfl_unlearn.reporting.scales.layouts import node_positions
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.peer_ranking import PeerRanking
 

@@ -18,10 +18,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import peer_label
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    draw_topology_with_influence,
-    node_positions,
-)
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_topology_with_influence
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     Rows,
@@ -53,6 +50,7 @@ from dfl_unlearn.reporting.scales.colours import (
     influence_norm,
     influence_ticks,
 )
+from dfl_unlearn.reporting.scales.layouts import node_positions
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 from dfl_unlearn.tracing.reach_time_summary import MEASURED

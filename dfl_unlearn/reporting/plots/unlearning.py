@@ -8,10 +8,7 @@ from matplotlib.colors import Normalize
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    draw_coloured_topology,
-    node_positions,
-)
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_coloured_topology
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_caption,
@@ -36,6 +33,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, MetricScale
+from dfl_unlearn.reporting.scales.layouts import node_positions
 
 _SMALLEST_NODE = 4.0  # points; on a long ring, nodes overlap to keep their colour
 

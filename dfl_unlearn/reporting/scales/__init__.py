@@ -1,1 +1,1 @@
-"""Ticks, number formats, colours and line widths, for figures and reports alike."""
+"""Ticks, number formats, colours and graph layouts, for figures and reports alike."""

@@ -21,7 +21,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.reporting.plots import draw, save_figures
 from dfl_unlearn.reporting.plots._style import escape_label, separate_labels
 from dfl_unlearn.reporting.plots.method_marks import method_bar
-from dfl_unlearn.reporting.plots.paper.draw_topology import node_positions
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.plots.registry import plots
@@ -29,6 +28,7 @@ from dfl_unlearn.reporting.plots.topology import select_snapshot_rows
 from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_test_set
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import CURVES, INFLUENCE
+from dfl_unlearn.reporting.scales.layouts import node_positions
 from dfl_unlearn.tracing.influence_trace import mixing_power
 
 

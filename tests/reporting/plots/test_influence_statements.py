@@ -12,12 +12,9 @@ import dfl_unlearn as dfl
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.reporting.html.runs.interactive_topology import network_chart_texts
 from dfl_unlearn.reporting.plots.influence import trace_title
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    edge_segments,
-    node_positions,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import NO_VALUE
+from dfl_unlearn.reporting.scales.layouts import edge_segments, node_positions
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.save_traces import save_influence
 

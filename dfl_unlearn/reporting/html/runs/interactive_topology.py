@@ -13,11 +13,6 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    edge_count,
-    edge_segments,
-    node_positions,
-)
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_scale_floor,
@@ -31,6 +26,11 @@ from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE, influence_ticks
+from dfl_unlearn.reporting.scales.layouts import (
+    edge_count,
+    edge_segments,
+    node_positions,
+)
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 MOST_FRAMES = 120

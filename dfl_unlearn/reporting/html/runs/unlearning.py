@@ -16,11 +16,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_NAMES,
     has_short_numbers,
 )
-from dfl_unlearn.reporting.plots.paper.draw_topology import (
-    edge_count,
-    edge_segments,
-    node_positions,
-)
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
 from dfl_unlearn.reporting.plots.topology import fits_small_panels
@@ -32,6 +27,11 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INK, MetricScale, is_dark
+from dfl_unlearn.reporting.scales.layouts import (
+    edge_count,
+    edge_segments,
+    node_positions,
+)
 
 _TITLE = "Forgetting at each peer"
 _TWIN = (
