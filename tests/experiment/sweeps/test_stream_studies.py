@@ -1,0 +1,181 @@
+"""Streams of requests in studies and experiment files."""
+
+import itertools
+import json
+
+import pandas as pd
+import pytest
+from file_faults import survivors
+from networks import blobs
+from typer.testing import CliRunner
+
+import dfl_unlearn as dfl
+from dfl_unlearn.cli import app
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.experiment import request_streams, resume_experiment, run_experiment
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
+
+DATA = blobs([14, 9, 21, 12, 17])
+STREAMS = {
+    "small": [dfl.ForgetRequest.samples(k, [0, 2]) for k in (3, 1, 2)],
+    "large": [dfl.ForgetRequest.class_(1), dfl.ForgetRequest.whole_peer(4)],
+}
+PROTOCOLS = [dfl.NewtonFisher(epsilon=x) for x in (0.5, 4.0)] + ["fine-tune"]
+BUDGET = dfl.PrivacyBudget(epsilon_max=2.0)
+FILE = """
+name = "stream"
+seed = 2
+topology = { use = "ring", n = 4 }
+data = { use = "gaussian-classes" }
+training = { converge = false, rounds = 6 }
+stream = { rounds_between = 2 }
+forget = [{ kind = "samples", peer = 1, fraction = 0.2 }, { kind = "peer", peer = 3 }]
+unlearning = [{ use = "newton-fisher" }, { use = "fine-tune", rounds = 2 }]
+report = { figures = [] }
+"""
+
+
+def study(**options):
+    return dfl.benchmark(
+        "path",
+        DATA,
+        request=STREAMS,
+        protocols=PROTOCOLS,
+        rounds_between=2,
+        rounds=6,
+        privacy_budget=BUDGET,
+        seeds=[0, 1],
+        metrics=["parameter-distance"],
+        progress=False,
+        **options,
+    )
+
+
+@pytest.fixture(scope="module")
+def counted(tmp_path_factory):
+    """Return a study, and the labels of all requests that it served."""
+    labels = []
+
+    def recorded(*arguments, **options):
+        outcome = dfl.unlearn(*arguments, **options)
+        labels.append(outcome.label)
+        return outcome
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(request_streams, "unlearn", recorded)
+        return study(folder=tmp_path_factory.mktemp("study")), labels
+
+
+def test_the_cases_share_one_reference(counted):
+    assert counted[1].count("retrain") == 2 * (3 + 2)
+
+
+def test_a_study_has_the_steps_of_its_comparisons(counted):
+    run = dfl.simulate(
+        "path", DATA, "logistic", rounds=6, privacy_budget=BUDGET, seed=1
+    )
+    options = {"rounds_between": 2, "metrics": "parameter-distance"}
+    expected = dfl.compare(run, STREAMS["large"], PROTOCOLS, **options)
+    steps = counted[0].to_frame(steps=True, seeds=True)
+    own = steps.query("request == 'large' and seed == 1").reset_index()
+    frame = expected.to_frame(steps=True)
+    pd.testing.assert_frame_equal(own[frame.columns], frame, check_dtype=False)
+    table = counted[0].to_frame().query("method == 'newton-fisher epsilon=4.0'")
+    assert table["capacity"].tolist() == [0, 0]
+    assert all("PrivacyBudgetExceededError" in reason for reason in table["reason"])
+    assert "parameter-distance" in table
+
+
+@pytest.mark.parametrize("axis", ["request", "forget-size", "protocol-epsilon"])
+def test_the_capacity_is_plotted_against_any_axis(counted, axis):
+    result = counted[0]
+    drawn = dfl.plot(result, "lines", metric="capacity", axis=axis).frame()
+    assert sorted(drawn["mean"]) == sorted(result.to_frame()["capacity"].dropna())
+
+
+def test_a_study_is_printed_reported_and_drawn_with_bands(counted, tmp_path):
+    result = counted[0]
+    assert "at least" in str(result)
+    assert "capacity" in result.write_report(tmp_path / "report.html").read_text()
+    figure = dfl.plot(result, "requests", size="column")
+    drawn = figure.frame().query("metric == 'test-accuracy' and series != 'retrained'")
+    steps = result.to_frame(steps=True)
+    assert drawn["mean"].tolist() == steps["test-accuracy"].tolist()
+    assert drawn["spread"].tolist() == steps["test-accuracy-std"].tolist()
+    assert figure.axes[0].collections
+    with pytest.raises(InvalidArgumentError, match="peers: must be False"):
+        result.to_frame(peers=True)
+
+
+@pytest.mark.parametrize(
+    "engine",
+    ["processes", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])],
+)
+def test_workers_give_the_same_steps(counted, engine):
+    found = study(jobs=2, engine=engine).to_frame(steps=True, seeds=True)
+    expected = counted[0].to_frame(steps=True, seeds=True)
+    pd.testing.assert_frame_equal(found, expected, check_exact=True)
+
+
+def test_the_rounds_between_requests_can_be_an_axis():
+    result = dfl.benchmark(
+        "path",
+        DATA,
+        request=[STREAMS["large"]],
+        protocols="retrain",
+        rounds=3,
+        rounds_between=[0, 2],
+    )
+    steps = result.to_frame(steps=True)
+    assert steps["round"].tolist() == [3, 3, 3, 5]
+
+
+def test_what_a_stream_cannot_be_is_rejected_before_anything_is_written(tmp_path):
+    dated = [dfl.ForgetRequest.whole_peer(k, round=2) for k in (1, 2)]
+    with pytest.raises(UnsupportedRequestError, match="round: must be left out"):
+        dfl.benchmark(request=[dated], rounds=3, folder=tmp_path / "study")
+    with pytest.raises(InvalidArgumentError, match=r"request=\[stream\]"):
+        dfl.benchmark(request=dated, rounds_between=2, folder=tmp_path / "study")
+    with pytest.raises(InvalidArgumentError, match="got a stream"):
+        dfl.tune(request=[STREAMS["small"]], rounds=3, folder=tmp_path / "study")
+    assert not (tmp_path / "study").exists()
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "stream.toml").write_text(FILE)
+    return tmp_path / "stream.toml"
+
+
+def test_the_command_runs_a_file_and_erasure_deletes_its_results(file, tmp_path):
+    words = ["run", str(file), 'report.figures=["png"]', "--runs", str(tmp_path)]
+    printed = CliRunner().invoke(app, [*words, "--json"])
+    assert printed.exit_code == 0, printed.output
+    found, folder = json.loads(printed.stdout), tmp_path / "stream"
+    assert [step["round"] for step in found["steps"]][2:] == [8, 12]
+    assert len(pd.read_csv(folder / "tables/steps.csv")) == 4
+    assert (folder / "figures/requests.png").is_file()
+    assert "capacity" in CliRunner().invoke(app, ["resume", str(folder)]).stdout
+    assert dfl.plot(folder, "requests").frame()["step"].max() == 2
+    request = dfl.ForgetRequest.whole_peer(3)
+    outcome = dfl.unlearn(dfl.load_run(folder), request, "retrain", folder=folder)
+    dfl.commit_outcome(outcome).erase()
+    assert not (folder / "streams.json").exists()
+
+
+@pytest.mark.parametrize("step", [13, pytest.param(1, marks=pytest.mark.chaos)])
+def test_a_killed_experiment_resumes_with_the_same_steps(file, tmp_path, step):
+    experiment, numbers, resumed = dfl.load_experiment(file), itertools.count(), 0
+    run, _, _ = run_experiment(experiment, tmp_path / "clean")
+    expected = (run.folder / "tables/steps.csv").read_text()
+    for _, runs in survivors(
+        lambda: tmp_path / f"runs-{next(numbers)}",
+        lambda place: run_experiment(experiment, place),
+        step=step,
+    ):
+        if (runs / "stream/config.json").is_file():
+            resume_experiment(runs / "stream")
+            assert (runs / "stream/tables/steps.csv").read_text() == expected
+            resumed += 1
+    assert resumed > 2
