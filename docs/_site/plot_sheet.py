@@ -32,7 +32,8 @@ def plots_of_runs() -> dict[str, Figure]:
     result = dfl.compare(run, request, ["newton-fisher", "fine-tune"])
     early = dfl.ForgetRequest.whole_peer(3, round=30)
     course = dfl.compare(run, early, ["newton-fisher", "fine-tune"])
-    later = result["newton-fisher"].as_run().train(30)
+    stream = [dfl.ForgetRequest.whole_peer(peer) for peer in (1, 3, 5, 6)]
+    later = dfl.compare(run, stream, ["newton-fisher", "wu2026"])
 
     unit = dfl.PeerData.load("digits-unit", peers=8)
     trainer = dfl.DpGossip(rate=1.0, clip_norm=2.01, noise_multiplier=4.0)

@@ -56,7 +56,7 @@ MODULES = {
 # Package -> its modules whose docstring explains a rule; their members are internal.
 EXPLANATIONS = {"engine": ("engine.messages.simulated_time",)}
 # Classes that inherit their exports, such as ``to_latex``.
-TABLES = ("ProtocolComparison", "BenchmarkResult")
+TABLES = ("ProtocolComparison", "StreamComparison", "BenchmarkResult")
 
 
 def write_reference(folder: Path) -> None:

@@ -4,6 +4,7 @@ import gc
 import math
 import random
 import weakref
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import networkx as nx
@@ -138,10 +139,8 @@ def test_generated_streams_end_as_their_loops_do(setting, monkeypatch):
     between = 0 if "ridge" in setting or "filters" in setting else 1
     for protocol in (dfl.Retrain(), draws.choice(plain)):
         fresh, outcomes = replace(run, refusals=type(run.refusals)()), []
-        try:
+        with suppress(DflUnlearnError):
             outcomes.extend(loop(fresh, stream, protocol, between))
-        except DflUnlearnError:
-            pass
         fresh = replace(run, refusals=type(run.refusals)())
         result = dfl.compare(fresh, stream, {"it": protocol}, rounds_between=between)
         assert result.to_frame().loc["it", "requests-served"] == len(outcomes)

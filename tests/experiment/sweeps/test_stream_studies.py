@@ -12,7 +12,12 @@ from typer.testing import CliRunner
 import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
-from dfl_unlearn.experiment import request_streams, resume_experiment, run_experiment
+from dfl_unlearn.experiment import (
+    load_experiment,
+    request_streams,
+    resume_experiment,
+    run_experiment,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 
@@ -166,7 +171,7 @@ def test_the_command_runs_a_file_and_erasure_deletes_its_results(file, tmp_path)
 
 @pytest.mark.parametrize("step", [13, pytest.param(1, marks=pytest.mark.chaos)])
 def test_a_killed_experiment_resumes_with_the_same_steps(file, tmp_path, step):
-    experiment, numbers, resumed = dfl.load_experiment(file), itertools.count(), 0
+    experiment, numbers, resumed = load_experiment(file), itertools.count(), 0
     run, _, _ = run_experiment(experiment, tmp_path / "clean")
     expected = (run.folder / "tables/steps.csv").read_text()
     for _, runs in survivors(

@@ -65,7 +65,7 @@ def short_names(view: SweepView, axes: Iterable[str]) -> str:
 
 
 def _request_ids(view: SweepView) -> set[str]:
-    return {attempt.request for own in view.attempts.values() for attempt in own}
+    return {trial.request_id for trial in view.trials if trial.has_result} - {""}
 
 
 def _axis_of_requests(view: SweepView) -> str:
