@@ -205,6 +205,19 @@ def test_the_figure_has_the_steps_the_reference_and_the_refusals(refused):
     assert {*chosen["series"]} == {"tuned", "retrained"}
 
 
+@pytest.mark.long
+def test_the_capacity_is_a_lower_bound_once_the_reference_has_ended():
+    run = trained(trainer=PRIVATE, privacy_budget=dfl.PrivacyBudget(epsilon_max=3))
+    result = dfl.compare(run, STREAM, {"rounds": dfl.FineTune(rounds=1)})
+    assert len(result.results.reference.steps) == 1
+    row = result.to_frame().loc["rounds"]
+    assert row["requests-served"] == 3
+    assert row["capacity"] <= 1
+    assert "reference-ended" in [note.kind for note in result.notes]
+    lines = dfl.plot(result).axes[0].lines
+    assert [x.get_xdata()[0] for x in lines if x.get_marker() == "x"] == [2]
+
+
 def test_a_guarantee_that_a_later_request_ends_no_longer_stands():
     one_peer = dfl.NewtonFisher(scope="release", recovery_rounds=0)
     result = dfl.compare(trained(), STREAM[:2], one_peer, reference=False)

@@ -105,12 +105,10 @@ def sweep_requests(
 ) -> None:
     """Draw ``requests`` with a column of panels for each setting."""
     blocks = selected_blocks(BenchmarkTable.of(view), where)
-    is_one_stream = len({block.words[1] for block in blocks}) == 1
     settings = {}
     for block in blocks:
         trials = [t for row in block.rows if row.world == "after" for t in row.trials]
-        name = ", ".join(filter(None, block.words[: 1 if is_one_stream else 2]))
-        name = block.title if name in settings else name
+        name = block.title if block.words[0] in settings else block.words[0]
         settings[name if len(blocks) > 1 else ""] = stream_curves(trials)
     draw_steps(settings, figure, metrics=metrics)
 
@@ -152,7 +150,8 @@ def draw_steps(
     add_caption(
         figure,
         "Each value holds directly after its request. Costs are the totals of the "
-        "requests so far, without training. The ε is that of the largest account.",
+        "requests so far, without training; a cost of zero is not drawn. The ε is "
+        "that of the largest account.",
     )
     keep_rows(figure, lambda: _frame_rows(settings, metrics))
 
@@ -246,8 +245,8 @@ def _mark_ends(
     styles: Mapping[str, MethodStyle],
 ) -> None:
     """Mark where curves fell behind, and each refusal level with the last step."""
-    for curve in filter(lambda curve: curve.method, curves):
-        means, colour = _values(curve, metric)[0], styles[curve.method].colour
+    for curve in curves:
+        means, colour = _values(curve, metric)[0], _look(curve, styles)["color"]
         for step in set(curve.behind):
             axes.plot(step, means[step - 1], color=colour, **_BEHIND)
         for step in set(curve.refused) - {1}:

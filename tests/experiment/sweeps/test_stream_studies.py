@@ -109,6 +109,7 @@ def test_a_study_is_printed_reported_and_drawn_with_bands(counted, tmp_path):
     assert drawn["mean"].tolist() == steps["test-accuracy"].tolist()
     assert drawn["spread"].tolist() == steps["test-accuracy-std"].tolist()
     assert figure.axes[0].collections
+    assert drawn["setting"].unique().tolist() == ["request=small", "request=large"]
     with pytest.raises(InvalidArgumentError, match="peers: must be False"):
         result.to_frame(peers=True)
 

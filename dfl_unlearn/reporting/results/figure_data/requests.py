@@ -62,7 +62,11 @@ def stream_curves(trials: Sequence[Trial]) -> list[RequestCurve]:
     runs = {trial.seed: trial.stream.reference for trial in trials if trial.stream}
     if any(runs.values()) and all(curve.name != "retrain" for curve in curves):
         rows = merged_steps(list(runs.values()))
-        curves.append(RequestCurve(name="retrained", method="", rows=rows))
+        ended = {t.seed for t in trials if "reference" not in t.scores}
+        refused = [len(steps) + 1 for seed, steps in runs.items() if seed in ended]
+        curves.append(
+            RequestCurve(name="retrained", method="", rows=rows, refused=refused)
+        )
     return curves
 
 
