@@ -145,7 +145,8 @@ def draw_steps(
             if k == 0:
                 _mark_ends(axes, own, metric, styles)
     ends = [n for x in curves for n in (len(x.rows), *x.refused)]
-    columns[0][0].set_xlim(1 - 0.05 * max(ends), 1.05 * max(ends))
+    last = max(2, *ends)  # an axis needs two ticks
+    columns[0][0].set_xlim(1 - 0.05 * last, 1.05 * last)
     legend_below(figure, _keys(curves, styles))
     add_caption(
         figure,

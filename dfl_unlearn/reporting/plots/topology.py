@@ -15,7 +15,6 @@ from matplotlib.font_manager import FontProperties
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import peer_label
 from dfl_unlearn.reporting.plots.paper.draw_topology import draw_topology_with_influence
@@ -50,12 +49,11 @@ from dfl_unlearn.reporting.scales.colours import (
     influence_norm,
     influence_ticks,
 )
-from dfl_unlearn.reporting.scales.layouts import node_positions
+from dfl_unlearn.reporting.scales.layouts import fits_small_panels, node_positions
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
-_SMALL = 24  # larger networks get two rows of panels
 _MOST_PANELS = 24
 _MOST_COLUMNS = 6  # rounds, with a row per topology
 
@@ -199,12 +197,6 @@ def draw_topologies(
                 yield ({"topology": name} if name else {}) | row | place
 
     keep_rows(figure, frame_rows)
-
-
-def fits_small_panels(network: Topology) -> bool:
-    """Return whether five drawings fit side by side; names need more room."""
-    plain = network.positions is None and not has_names(network.labels)
-    return plain and network.n <= _SMALL
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_label,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.topology import fits_small_panels, network_panels
+from dfl_unlearn.reporting.plots.topology import network_panels
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
@@ -33,7 +33,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, MetricScale
-from dfl_unlearn.reporting.scales.layouts import node_positions
+from dfl_unlearn.reporting.scales.layouts import fits_small_panels, node_positions
 
 _SMALLEST_NODE = 4.0  # points; on a long ring, nodes overlap to keep their colour
 

@@ -8,10 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.spatial import KDTree
 
+from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import node_position
 
 _LOG = logging.getLogger(__name__)
+_SMALL = 24  # larger networks get two rows of panels
 _KAMADA = 100
 _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
@@ -46,6 +48,12 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
     if topology not in _LAYOUTS:
         _LAYOUTS[topology] = _computed_layout(topology)
     return _LAYOUTS[topology].copy()
+
+
+def fits_small_panels(network: Topology) -> bool:
+    """Return whether five drawings fit side by side; names need more room."""
+    plain = network.positions is None and not has_names(network.labels)
+    return plain and network.n <= _SMALL
 
 
 def _is_circulant(topology: Topology) -> bool:

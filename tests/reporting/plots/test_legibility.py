@@ -234,11 +234,12 @@ def hidden_lines(figure):
             own = 1 - np.array(to_rgb(line.get_color()))
             if len(x) < 60 or line.get_alpha() or not own.any():
                 continue
-            # A thin line is blended with the white below it.
-            seen = 1 - pixels[y, x]
+            # A line may be moved by a pixel, and is blended with the white below it.
+            seen = 1 - pixels[[y - 1, y, y + 1], x]
             strength = seen @ own / (own @ own)
-            error = np.abs(seen - strength[:, None] * own).max(axis=1)
-            if np.mean((error < 0.06) & (strength > 0.35) & (strength < 1.1)) < 0.08:
+            error = np.abs(seen - strength[..., None] * own).max(axis=2)
+            is_own = (error < 0.06) & (strength > 0.5) & (strength < 1.1)
+            if is_own.any(axis=0).mean() < 0.08:
                 yield axes.get_ylabel(), line.get_label(), line.get_color()
 
 
@@ -288,6 +289,14 @@ def test_the_checks_find_each_kind_of_fault(spoil):
     assert faults(figure) == []
     spoil(axes)
     assert len(faults(figure)) == 1
+
+
+@pytest.mark.long
+def test_equal_runs_are_hidden_without_stripes(twins):
+    figure = plot(twins, "accuracy")
+    for stripes in list(figure.axes[0].patches):
+        stripes.remove()
+    assert [label for _, label, _ in faults(figure)] == ["one", "the same"]
 
 
 def test_a_marker_shows_around_one_that_hides_it():

@@ -18,7 +18,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
 )
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
-from dfl_unlearn.reporting.plots.topology import fits_small_panels
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
 from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
@@ -30,6 +29,7 @@ from dfl_unlearn.reporting.scales.colours import INK, MetricScale, is_dark
 from dfl_unlearn.reporting.scales.layouts import (
     edge_count,
     edge_segments,
+    fits_small_panels,
     node_positions,
 )
 

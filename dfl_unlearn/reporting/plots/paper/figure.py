@@ -7,6 +7,7 @@ Plot functions may receive any figure, so they use the functions below for acces
 import io
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import singledispatch
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -139,18 +140,6 @@ class PaperFigure(Figure):
         """
         return save_figure(self, path, dpi=dpi)
 
-    def panels(self, count: int, columns: int, **grid: Any) -> list[Axes]:
-        """Create ``count`` panels in rows of ``columns``; see ``panel_grid``."""
-        return _new_panels(self, count, columns, grid)
-
-    def add_title(self, text: str) -> float:
-        """Add a title and return its height; see the function ``add_title``."""
-        return _add_wrapped_title(self, text)
-
-    def add_legend(self, keys: list[Artist]) -> None:
-        """Add a legend; see ``legend_below``."""
-        _add_legend_in_columns(self, keys)
-
     def draw(self, renderer: RendererBase) -> None:
         """Draw in the figure's style, since ticks are created while drawing."""
         with rc_context(self.sheet.style):
@@ -267,16 +256,9 @@ def add_height(figure: Figure, height: float) -> None:
     resize(figure, figure.get_figwidth(), figure.get_figheight() + height)
 
 
+@singledispatch
 def panel_grid(figure: Figure, count: int, columns: int, **grid: Any) -> list[Axes]:
     """Return ``count`` panels in rows of ``columns``; ``grid`` is for ``subplots``."""
-    if isinstance(figure, PaperFigure):
-        return figure.panels(count, columns, **grid)
-    return _new_panels(figure, count, columns, grid)
-
-
-def _new_panels(
-    figure: Figure, count: int, columns: int, grid: Mapping[str, Any]
-) -> list[Axes]:
     rows = -(-count // columns)
     panels = list(figure.subplots(rows, columns, squeeze=False, **grid).flat)
     for axes in panels[count:]:
@@ -286,14 +268,9 @@ def _new_panels(
     return panels[:count]
 
 
+@singledispatch
 def add_title(figure: Figure, text: str) -> float:
     """Add a title (the user's takes precedence) and return the height it adds."""
-    if isinstance(figure, PaperFigure):
-        return figure.add_title(text)
-    return _add_wrapped_title(figure, text)
-
-
-def _add_wrapped_title(figure: Figure, text: str) -> float:
     asked, width = requested_size_and_font(figure).title, figure.get_figwidth()
     if not (text := text if asked is None else asked):
         return 0.0
@@ -308,15 +285,11 @@ def _add_wrapped_title(figure: Figure, text: str) -> float:
     return height
 
 
+@singledispatch
 def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
     """Add a legend below the figure, in as many columns as fit, and grow it."""
-    if keys and isinstance(figure, PaperFigure):
-        figure.add_legend(list(keys))
-    elif keys:
-        _add_legend_in_columns(figure, keys)
-
-
-def _add_legend_in_columns(figure: Figure, keys: Sequence[Artist]) -> None:
+    if not keys:
+        return
     em, sample = small_font_size() / 72, 2.4
     width, mark = figure.get_figwidth() - 1.5 * em, (1.5 + sample) * em
     names = [wrap_to_width(str(key.get_label()), width - mark) for key in keys]

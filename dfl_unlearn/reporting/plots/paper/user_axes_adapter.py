@@ -1,6 +1,6 @@
 """A stand-in figure that lets any plot function draw into the user's axes."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,13 @@ from matplotlib.transforms import Bbox
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.paper.facets import share_axis
-from dfl_unlearn.reporting.plots.paper.figure import MARGIN, PaperFigure
+from dfl_unlearn.reporting.plots.paper.figure import (
+    MARGIN,
+    PaperFigure,
+    add_title,
+    legend_below,
+    panel_grid,
+)
 from dfl_unlearn.reporting.plots.paper.hidden_lines import reveal_hidden_lines
 from dfl_unlearn.reporting.plots.paper.layout import thin_out_labels
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import reporting_missing_glyphs
@@ -89,7 +95,7 @@ class BorrowedAxes(PaperFigure):
         self.heading = text
         return 0.0
 
-    def add_legend(self, keys: list[Artist]) -> None:
+    def add_legend(self, keys: Sequence[Artist]) -> None:
         """Put the legend into the first panel, where ``ax.legend()`` can redo it."""
         axes = self.used[0]
         named = axes.get_legend_handles_labels()[1]
@@ -101,7 +107,13 @@ class BorrowedAxes(PaperFigure):
             ):
                 axes.add_line(key)
         names = [str(key.get_label()) for key in keys]
-        axes.legend(keys, names, fontsize=small_font_size(), labelspacing=0.25)
+        if keys:
+            axes.legend(keys, names, fontsize=small_font_size(), labelspacing=0.25)
+
+
+panel_grid.register(BorrowedAxes, BorrowedAxes.panels)
+add_title.register(BorrowedAxes, BorrowedAxes.add_title)
+legend_below.register(BorrowedAxes, BorrowedAxes.add_legend)
 
 
 def as_axes_list(ax: Any) -> list[Axes]:
