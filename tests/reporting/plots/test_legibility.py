@@ -119,7 +119,7 @@ def dated():
 @pytest.fixture(scope="module")
 def twins():
     trainer = DpGossip(noise_multiplier=1.5)
-    run = simulate("path", blobs([9, 14, 20]), "logistic", trainer=trainer, rounds=6)
+    run = simulate("path", blobs([9, 14, 20]), "logistic", trainer=trainer, rounds=30)
     return dict.fromkeys(("one", "the same", "the same again"), run)
 
 

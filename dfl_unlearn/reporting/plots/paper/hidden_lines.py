@@ -29,7 +29,7 @@ def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
         line
         for line in points
         if line.get_marker() not in ("None", "") and len(points[line])
-        if line.get_markevery() is None  # otherwise the plot staggers them
+        if line.get_markevery() is None or line not in joined  # or else staggered
     ]
     covering = covering_curves([points[line] for line in marked], joined=False)
     for k in reversed(range(len(marked))):
