@@ -52,8 +52,8 @@ _BUILT_IN = {
     "certified-removal": MethodStyle("#005860", "star-square"),
     "original": MethodStyle("#8888c8", "hexagram"),
     "short-retrain": MethodStyle("#584848", "pentagon", 90),
-    "wu2026": MethodStyle("#003088", "pentagon", 270),
-    "own-models": MethodStyle("#50a070", "star", 90),
+    "wu2026": MethodStyle("#e03020", "pentagon", 270),
+    "own-models": MethodStyle("#7040a0", "star", 90),
     "lamri2026": MethodStyle("#b05800", "star", 270),
 }
 _SPARE = (
