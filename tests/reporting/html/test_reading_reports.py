@@ -53,22 +53,30 @@ def study():
 
 @pytest.fixture(scope="module")
 def pages(comparison, study, tmp_path_factory):
+    """The open reports by name; each is written and drawn when it is first needed."""
     folder = tmp_path_factory.mktemp("reports")
-    with mock.patch("dfl_unlearn.reporting.plots.save_figures"):  # noqa: SIM117
-        with pytest.raises(SystemExit):
+
+    def written(name):
+        if name != "demo":
+            result = {"comparison": comparison, "study": study}[name]
+            return result.write_report(folder / f"{name}.html")
+        no_figures = mock.patch("dfl_unlearn.reporting.plots.save_figures")
+        with no_figures, pytest.raises(SystemExit):
             cli.main(["demo", "--runs", str(folder), "--quiet"])
-    files = {
-        "demo": folder / "demo" / "report.html",
-        "comparison": comparison.write_report(folder / "comparison.html"),
-        "study": study.write_report(folder / "study.html"),
-    }
+        return folder / "demo" / "report.html"
+
+    class Pages(dict):
+        def __missing__(self, name):
+            self[name] = stack.enter_context(opened(browser, written(name)))
+            return self[name]
+
     with launched() as browser, ExitStack() as stack:
-        yield {k: stack.enter_context(opened(browser, x)) for k, x in files.items()}
+        yield Pages()
 
 
 def at_width(page, width=1280):
     """Return the tab at its top, once it has been drawn for a window's width."""
-    page.tab.set_default_timeout(5000)
+    page.tab.set_default_timeout(20_000)
     page.tab.set_viewport_size({"width": width, "height": 800})
     page.js("scrollTo(0, 0)")
     page.until(
@@ -279,27 +287,31 @@ def test_the_command_of_a_study_repeats_its_cases(pages, study, tmp_path):
     assert [case.name for case in cases] == [case.name for case in study.view.cases]
 
 
-def leave_and_return(page):
-    page.tab.goto("data:text/plain,elsewhere")
-    page.tab.go_back()
+def leave_and_return(page, tmp_path):
+    """Visit another file; the browser then restores what a person has typed."""
+    elsewhere = tmp_path / "elsewhere.html"
+    elsewhere.write_text("<p>Elsewhere</p>")
+    page.tab.goto(elsewhere.as_uri())
+    page.asked.remove(elsewhere.as_uri())
+    page.tab.go_back(timeout=60_000)
     page.tab.wait_for_selector("html[data-drawn]", timeout=60_000)
 
 
-def test_the_menu_agrees_with_its_chart_after_a_visit_elsewhere(pages):
+def test_the_menu_agrees_with_its_chart_after_a_visit_elsewhere(pages, tmp_path):
     tab = at_width(pages["study"])
     menu, title = (tab.locator(f"#privacy-utility{x}") for x in ("-choice", " .gtitle"))
-    menu.select_option(label="topology = torus")
+    menu.press("ArrowDown")
     assert title.text_content() == "topology = torus"
-    leave_and_return(pages["study"])
+    leave_and_return(pages["study"], tmp_path)
     assert (
         menu.evaluate("menu => menu.selectedOptions[0].label") == title.text_content()
     )
 
 
-def test_the_slider_agrees_with_its_network_after_a_visit_elsewhere(pages):
+def test_the_slider_agrees_with_its_network_after_a_visit_elsewhere(pages, tmp_path):
     tab = at_width(pages["comparison"])
-    tab.locator(".round").fill("20")
-    assert tab.inner_text(".now").startswith("round 21:")
-    leave_and_return(pages["comparison"])
+    tab.locator(".round").press("End")
+    assert tab.inner_text(".now").startswith("round 60:")
+    leave_and_return(pages["comparison"], tmp_path)
     shown = int(tab.locator(".round").input_value()) + 1
     assert tab.inner_text(".now").startswith(f"round {shown}:")

@@ -38,11 +38,12 @@ def pairwise_privacy_section(view: ResultsView) -> Html:
         lead += f", and ε\xa0≤\xa0{_up(far.epsilon)} at {format_hops(far.hops)}"
     rows = (
         (
-            view.topology.labels[int(row.observer)],
+            view.topology.labels[row.observer],
             h.Number(str(row.hops), row.hops),
             h.Number(_up(row.epsilon), round_up(row.epsilon)),
         )
         for row in privacy.rows
+        if isinstance(row.observer, int)  # none is a coalition
     )
     return h.section(
         _TITLE,
