@@ -14,7 +14,8 @@ from dfl_unlearn.reporting.results.matching_retraining import (
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
 
 _GRADIENTS, _ACCURACY = "cost-gradient-evaluations", "test-accuracy"
-_SIGNALS = (TRIGGER, CLASS, REMAINING_INFLUENCE, REMAINING_EFFECT)
+SIGNALS = (REMAINING_INFLUENCE, REMAINING_EFFECT, TRIGGER, CLASS)
+"""The metrics that show directly what a protocol has not forgotten."""
 
 
 def recommendation(settings: Sequence[Sequence[Row]]) -> Html:
@@ -36,7 +37,9 @@ def recommendation(settings: Sequence[Sequence[Row]]) -> Html:
 
 def _preferred(rows: Sequence[Row]) -> Row | None:
     """Return the cheapest row that can replace retraining; ε breaks a tie."""
-    tried = [row for row in rows if row.attempts and _GRADIENTS in row.scores]
+    tried = [
+        row for row in rows if row.attempts and row.scores.get(_GRADIENTS, -1) >= 0
+    ]
     retrain = [row for row in tried if row.protocol == "retrain"]
     references = [row for row in rows if row.world == "reference"] + retrain
     if len(tried) < 2 or not references:
@@ -58,5 +61,5 @@ def _can_replace(row: Row, retrained: Row) -> bool:
         return False
     own, goal = row.scores, retrained.scores
     loss = goal.get(_ACCURACY, math.nan) - own.get(_ACCURACY, math.nan)
-    left = (own[name] - goal.get(name, 0) for name in _SIGNALS if name in own)
+    left = (own[name] - goal.get(name, 0) for name in SIGNALS if name in own)
     return loss <= ACCURACY_MARGIN and all(x <= LEFT_MARGIN for x in left)

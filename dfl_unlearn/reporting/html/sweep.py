@@ -129,7 +129,6 @@ def _configuration_section(sweep: SweepLines) -> Html:
         facts: list[tuple[str, object]] = [
             ("Varied", _axes_list(sweep, plan["axes"])),
             ("Seeds", ", ".join(map(str, plan["seeds"]))),
-            ("Combined", _describe_sweep_mode(plan)),
         ]
         if len(plans) > 1:
             parts.append(h.tag("h3", name))
@@ -156,14 +155,6 @@ def _format_axis_values(values: Any) -> str:
     texts = [axis_value_text(shown(value)) for value in values]
     more = len(texts) - _MOST_VALUES
     return "; ".join(texts[:_MOST_VALUES]) + (f"; and {more} more" if more > 0 else "")
-
-
-def _describe_sweep_mode(plan: Mapping[str, Any]) -> str:
-    if plan["mode"] == "random":
-        return f"{plan.get('samples')} random points, each with every seed"
-    if plan["mode"] == "zip":
-        return "the k-th values of all axes together, each with every seed"
-    return "every combination, each with every seed"
 
 
 def _reproduction_block(plan: Mapping[str, Any]) -> Html:

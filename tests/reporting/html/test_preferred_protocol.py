@@ -35,7 +35,9 @@ def preferred(tmp_path, *changes, status="certified"):
     ]
     axes = {"training.rounds": list(range(1, len(changes) + 1))}
     root = make_sweep(tmp_path / "made", axes, rows, (0,), attempts=lambda *_: attempts)
-    return re.findall(r"<b>Prefer (\S+)", report_page(root))
+    page = report_page(root)
+    assert 'class="lead">The attack success rate after unlearning ranges' in page
+    return re.findall(r"<b>Prefer (\S+)", page)
 
 
 @pytest.mark.parametrize(

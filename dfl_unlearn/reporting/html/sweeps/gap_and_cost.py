@@ -49,7 +49,7 @@ def gap_and_cost_chart(table: BenchmarkTable) -> Chart | None:
     styles = method_styles(point.name for own in results for point in own)
     costs = [max(point.cost, CHEAPEST) for own in results for point in own]
     ends = min(costs) / 1.6, max(costs) * 1.6
-    xaxis = axis("gradients relative to retrain", ends, "fraction", log=True, margin=0)
+    xaxis = axis("gradients relative to retrain", ends, "fraction", log=True, most=4)
     top = max(panel.largest for panel in panels)
     yaxis = axis(panels[0].column.title, [0, top], "fraction")
     traces = [_traces(panel, styles, ends) for panel in panels]

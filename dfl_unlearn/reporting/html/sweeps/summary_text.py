@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.certificate import SEES
 from dfl_unlearn.accounting.ledger.entries import Scope
+from dfl_unlearn.reporting.html.preferred_protocol import SIGNALS
 from dfl_unlearn.reporting.results.benchmark_table import Block
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
@@ -57,11 +58,13 @@ def different_observers_warning(sweep: SweepLines) -> str:
 
 
 def describe_range(blocks: Sequence[Block]) -> str:
-    """Name the lowest and the highest test score, with their rows and settings."""
+    """Name the ends of the range of what is not forgotten, or else of the score."""
     rows = [
         (row, block) for block in blocks for row in block.rows if row.world == "after"
     ]
-    metric = next((m for m in UTILITY if any(m in row.scores for row, _ in rows)), "")
+    metric = next(
+        (m for m in (*SIGNALS, *UTILITY) if any(m in row.scores for row, _ in rows)), ""
+    )
     scored = [
         pair for pair in rows if math.isfinite(pair[0].scores.get(metric, math.nan))
     ]
