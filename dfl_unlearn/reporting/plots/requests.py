@@ -134,8 +134,8 @@ def draw_steps(
         usual = test, "cost-payload-bytes", EPSILON, _RETAINED
         metrics = [name for name in usual if name in known]
     validate.of_type((list, tuple), why="e.g. ['forget-accuracy']", metrics=metrics)
-    for name in metrics or [None]:
-        validate.one_of(known, metrics=name)
+    for name in metrics or [""]:
+        validate.one_of(tuple(known), metrics=name)
     styles = method_styles(curve.method for curve in curves if curve.method)
     columns = _columns_of_panels(figure, list(settings), len(metrics))
     for k, metric in enumerate(metrics):

@@ -83,10 +83,7 @@ def save_sweep_figures(
 
 
 def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
-    """Fill a new windowless figure with e.g. ``partial(privacy_utility, view)``.
-
-    ``reporting.plots.paper.figure.render`` converts it to bytes.
-    """
+    """Fill a new windowless figure with e.g. ``partial(privacy_utility, view)``."""
     return filled(entry)
 
 

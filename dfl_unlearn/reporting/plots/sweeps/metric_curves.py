@@ -248,7 +248,7 @@ def _annotate_cells(
     panel: Axes, image: AxesImage, column: Column, width: float
 ) -> None:
     """Write each value into its cell if all have room."""
-    grid = np.ma.asarray(image.get_array()).filled(np.nan)
+    grid: Any = np.ma.asarray(image.get_array()).filled(np.nan)
     values = {cell: x for cell, x in np.ndenumerate(grid) if np.isfinite(x)}
     texts = {cell: column.format_number(x, rounded=True) for cell, x in values.items()}
     room = width / grid.shape[1] - 0.03
