@@ -50,7 +50,7 @@ page.themed = function (layout) {
     yaxis: axis,
     paper_bgcolor: "rgba(0,0,0,0)",
     plot_bgcolor: "rgba(0,0,0,0)",
-    margin: { l: 55, r: 15, t: 15, b: 45 },
+    margin: { l: 55, r: 24, t: 15, b: 45 },
     dragmode: false,
     hovermode: "closest",
     legend: { orientation: "h", x: 0, y: -0.25, yanchor: "top" },

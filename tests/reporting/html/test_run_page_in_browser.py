@@ -2,6 +2,7 @@ import re
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import pytest
 from browser import launched, opened
 from networks import blobs
@@ -246,13 +247,17 @@ def test_a_peer_is_grey_and_not_counted_until_it_joins(browser, tmp_path):
 
 def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_path):
     label = "<b>x</b><img src=x onerror=alert(3)>"
-    topology = Topology.from_graph(nx.cycle_graph(3), labels=("a", "b", label))
+    topology = Topology.from_graph(nx.cycle_graph(3), labels=("=1+1", 'b, "c"', label))
     run = made_run(n=3)
     file = write_report(run.replaced(topology=topology), tmp_path / "page.html")
     with opened(browser, file) as page:
         page.tab.locator(".round").focus()
         page.tab.keyboard.press("End")
         assert label in page.tab.inner_text(".peers tbody")
+        with page.tab.expect_download() as download:
+            page.tab.locator(".peers").get_by_text("Download CSV").click()
+        names = pd.read_csv(download.value.path())["peer"]
+        assert set(names) == {"'=1+1", 'b, "c"', label}
         click_peer(page, 2)
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer {label}" in page.js(words)
