@@ -219,7 +219,9 @@ def run_stream(
             reference=experiment.evaluation.reference,
             execution=experiment.execution,
         )
-        shared = index and shared_stream_reference(experiment, run, folder, index)
+        shared = None
+        if index is not None:
+            shared = shared_stream_reference(experiment, run, folder, index)
         results, streams = serve_stream(plan, experiment.unlearning, (), shared)
         for stream, own in zip(results.protocols, streams, strict=True):
             if stream.crashed and own.error is not None:
