@@ -71,11 +71,11 @@ def test_pages_that_recipes_link_to_exist():
 
 
 def test_statements_that_are_cited_exist():
-    known = {
+    known = [
         int(n)
         for n in re.findall(r"^## D(\d+) ", DERIVATIONS.read_text(), re.MULTILINE)
-    }
-    assert known == set(range(1, len(known) + 1))
+    ]
+    assert known == sorted(set(known))  # a deleted statement leaves a gap
     cited = {}
     for place, _, match in found(
         r"derivations\.md[`\s#]+(D\d+(?:(?:,| to| and)\s+D\d+)*)"
