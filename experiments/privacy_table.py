@@ -61,7 +61,7 @@ def released(
         certificate's values and the test accuracy (mean and worst peer) of the
         original, the unlearned (``mean``, ``worst``) and the retrained model.
     """
-    frame = view.frame
+    frame = view.metric_rows
     accuracy = frame[frame["metric"] == "test-accuracy"]
     for case in view.cases:
         if case.status != "done":

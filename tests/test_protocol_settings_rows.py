@@ -2,6 +2,7 @@
 
 import json
 
+import dfl_unlearn as dfl
 from dfl_unlearn.experiment import read_experiment, resume_experiment, run_experiment
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
@@ -52,3 +53,13 @@ def test_nothing_is_written_twice(tmp_path):
         resume_experiment(run.folder)
     assert metric_rows(run.folder) == whole
     assert len(whole) == 2 * (3 * 5 + 1)
+
+
+def test_a_metric_that_the_first_variant_lacks_stays_with_the_second(tmp_path):
+    dfl.run_sweep(dfl.Sweep(base=TABLE, axes={}), tmp_path, jobs=1, progress=False)
+    (results,) = tmp_path.glob("cases/*/results.jsonl")
+    lines = results.read_text().splitlines(keepends=True)
+    lines.remove(next(line for line in lines if '"cost-rounds"' in line))
+    results.write_text("".join(lines))
+    rows = dfl.SweepView.open(tmp_path).frame.query("metric == 'cost-rounds'")
+    assert rows[["protocol", "value"]].values.tolist() == [["fine-tune rounds=3", 3]]

@@ -143,7 +143,7 @@ def test_csv_defuses_texts_that_a_spreadsheet_would_run(tmp_path, start):
         (read,) = csv.DictReader(file)
     assert read["case"].startswith(f"'{start}cmd")
     assert read["value"] == "-1.5"
-    assert read["peer"] == "-1"
+    assert read["peer"] == ""
 
 
 def test_csv_replaces_a_file_and_leaves_nothing_else_behind(tmp_path):
@@ -285,10 +285,10 @@ def test_html_escapes_names():
 
 
 def test_csv_quotes_the_texts_that_need_it_and_no_others(tmp_path):
-    rows = row(case='a,"b"', set=""), row(case="c d", peer=3)
+    rows = row(case='a,"b"', set=""), row(case="c d", peer=3, name="Ann")
     assert table(*rows).to_csv(tmp_path / "t.csv").read_text().split("\n")[1:] == [
-        '"a,""b""",after,newton-fisher,r0,200,-1,-1,,test-accuracy,0.5,fraction,0',
-        "c d,after,newton-fisher,r0,200,3,-1,test,test-accuracy,0.5,fraction,0",
+        '"a,""b""",after,newton-fisher,r0,200,,,,test-accuracy,0.5,fraction,0',
+        "c d,after,newton-fisher,r0,200,Ann,,test,test-accuracy,0.5,fraction,0",
         "",
     ]
     assert table().to_csv(tmp_path / "t.csv").read_text() == ",".join(COLUMNS) + "\n"

@@ -89,7 +89,7 @@ def test_a_benchmark_shows_the_score_and_its_mean(result):
     assert title in table.to_markdown()
     assert table.to_markdown().splitlines()[2] == result.to_markdown().splitlines()[2]
     chosen = f"metric == 'test-{score}' and world == 'after' and protocol == 'retrain'"
-    seeds = table.view.frame.query(f"{chosen} and peer == -1")["value"]
+    seeds = table.view.frame.query(f"{chosen} and peer.isna()")["value"]
     (line,) = table.view.summary().query(chosen).to_dict("records")
     assert line["mean"] == pytest.approx(seeds.mean())
     assert line["spread"] == pytest.approx(np.std(seeds, ddof=1))

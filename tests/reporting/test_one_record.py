@@ -160,6 +160,8 @@ def test_the_frames_have_the_stored_values(study):
     present = set(names) - {names[study.requester] if study.leaves else None}
     assert present <= set(frame["peer"])
     assert frame["peer"].nunique() == len(present) + study.joins
+    assert study.column in frame
+    assert not [name for name in frame if "." in name]
     by_seed = result.to_frame(seeds=True).query("runs > 0")
     assert set(by_seed["requester"]) == {names[study.requester]}
     assert by_seed["requester-degree"].iloc[0] == DEGREES[study.requester]
@@ -167,9 +169,12 @@ def test_the_frames_have_the_stored_values(study):
 
 def test_the_long_summary_has_the_stored_values(study):
     view, keys = study.result.view, [study.axis, "unlearning.0", "world", "metric"]
-    expected = view.frame.query("peer == -1").groupby(keys)["value"].mean()
+    expected = view.frame.query("peer.isna()").groupby(keys)["value"].mean()
     found = view.summary().set_index(keys)["mean"].sort_index()
     pd.testing.assert_series_equal(found, expected, check_names=False)
+    assert set(view.frame["peer"].dropna()) == set(
+        study.result.to_frame(peers=True)["peer"]
+    )
 
 
 def test_prints_exports_and_the_report_have_the_frames_values(study):

@@ -131,6 +131,6 @@ def test_a_sweep_prints_a_named_attack_without_a_reference(tmp_path):
     }
     dfl.run_sweep(dfl.Sweep(base=base, axes={}), tmp_path / "sweep", jobs=1)
     view = dfl.SweepView.open(tmp_path / "sweep")
-    (value,) = view.frame.query("peer == -1 and world == 'after'")["value"]
+    (value,) = view.frame.query("peer.isna() and world == 'after'")["value"]
     assert f"{value:.3f}" in str(view)
     assert "no retrained model was measured" in str(view)

@@ -232,12 +232,18 @@ class ResultsTable:
     def to_csv(self, path: str | Path) -> Path:
         """Write the rows atomically to a CSV file in an existing directory.
 
+        ``peer`` has a peer's name; it and ``hop`` are empty for the whole network.
         Strings that a spreadsheet would evaluate as a formula get a leading apostrophe,
         and control characters are removed. Non-finite values are written as ``nan``,
         ``inf`` or ``-inf``.
         """
         path = Path(path)
-        write_file(path, _csv_bytes(self._cells(self.columns)))
+        cells = self._cells(tuple(c for c in self.columns if c != "name"))
+        for column in ("peer", "hop"):
+            cells[column] = ["" if x == NETWORK else x for x in cells[column]]
+        names = zip(self._column("name"), cells["peer"], strict=True)
+        cells["peer"] = [name or peer for name, peer in names]
+        write_file(path, _csv_bytes(cells))
         return path
 
     def to_parquet(self, path: str | Path) -> Path:

@@ -37,6 +37,8 @@ the mode of the trace behind a metric of influence.
 """
 TEXT_COLUMNS = ("case", "world", "protocol", "request", "set", "metric", "unit")
 INTEGER_COLUMNS = ("round", "peer", "hop", "seed")
+ATTEMPT = "attempt"
+"""The entry of a stored row that has the key of its attempt."""
 NETWORK = -1
 """Value of ``peer`` and ``hop`` in a row about the whole network."""
 
@@ -99,9 +101,11 @@ def validate_row(row: Mapping[str, Any]) -> dict[str, Any]:
     return {c: row[c] for c in COLUMNS} | integers | {"value": float(value)} | more
 
 
-def storable_row(row: Mapping[str, Any]) -> dict[str, Any]:
+def storable_row(row: Mapping[str, Any], attempt: str = "") -> dict[str, Any]:
     """Convert a metric row for ``results.jsonl``; a non-finite value becomes a note."""
     record = {**row, "type": "metric"}
+    if attempt:
+        record[ATTEMPT] = attempt
     for column in ("settings", "run"):  # a run folder stores them once
         record.pop(column, None)
     if not math.isfinite(row["value"]):

@@ -36,7 +36,10 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.spent_epsilon import continued_runs, epsilon_axis
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.benchmark_table import (
+    BenchmarkTable,
+    selected_blocks,
+)
 from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Column
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
@@ -49,10 +52,7 @@ from dfl_unlearn.reporting.results.figure_data.requests import (
     stream_curves,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    Where,
-    selected_blocks,
-)
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import INK

@@ -6,7 +6,7 @@ Here, each request stays apart, and each protocol has the reference rows of its 
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -19,6 +19,7 @@ from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, 
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.influence_notes import is_mixed, joined_modes
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
+from dfl_unlearn.reporting.results.sweep_cases import Case, point_key
 from dfl_unlearn.reporting.results.trial import Measurement
 from dfl_unlearn.unlearning.cost import TIME
 
@@ -66,9 +67,10 @@ class PointResult:
 
 
 def point_results(
-    trials: Sequence[StoredTrial], points: Mapping[str, int]
+    trials: Sequence[StoredTrial], cases: Sequence[Case]
 ) -> list[PointResult]:
-    """Group the trials that have a result, given the number of each case's point."""
+    """Group the trials of some cases that have a result."""
+    points = {case.name: point_key(case) for case in cases}
     asked = Counter(points.values())
     done = (trial for trial in trials if trial.has_result)
     groups = grouped(((points[t.case.name], t.label, t.request_id), t) for t in done)

@@ -33,7 +33,8 @@ UNSET = "default"
 _SIZE = "topology.n"
 _WORDS = {"unlearning": "protocol", "forget": "request"}
 # These name other columns of the frames.
-_TAKEN = {PEERS, "epsilon", "seed", "seeds", "runs", "mean", "spread", "gap", "metric"}
+_TAKEN = {PEERS, "seed", "seeds", "runs", "mean", "spread", "gap", "metric"}
+_TAKEN |= {"epsilon", "delta", "noise-std"}
 
 
 @dataclass(frozen=True, kw_only=True)

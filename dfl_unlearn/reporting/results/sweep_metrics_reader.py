@@ -24,14 +24,15 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     TEXT_COLUMNS,
     WORLDS,
 )
-from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, storable_row
+from dfl_unlearn.evaluation.tables.row_schema import (
+    ATTEMPT,
+    INFLUENCE_MODE,
+    storable_row,
+)
+from dfl_unlearn.migrations.opened.row_attempts import places_by_order
 from dfl_unlearn.migrations.opened.training_rows import rows_of_stored_training
 from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
-    Attempt,
-    protocol_names_by_row,
-    row_names_differ,
-)
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.tracing.reach_time_summary import UNRECORDED
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
@@ -71,9 +72,8 @@ class CaseRows:
             columns["case"] = pa.repeat(case.name, len(rows))
             columns[NAME] = rows[NAME].combine_chunks().fill_null("")
             columns[INFLUENCE_MODE] = _influence_modes(rows)
-            if row_names_differ(attempts):
-                names = protocol_names_by_row(rows.to_pylist(), attempts)
-                columns["protocol"] = pa.array(names, pa.string())
+            if any(attempt.name != attempt.label for attempt in attempts):
+                columns["protocol"] = pa.array(_names(rows, attempts), pa.string())
             if not (worlds := set(columns["world"].unique().to_pylist())) <= {*WORLDS}:
                 raise ValueError(f"the worlds {sorted(worlds)}")
         return cls(tuple(attempts), _compact(columns))
@@ -110,6 +110,17 @@ def read_rows(
     return frame.drop(columns=[c for c in _OPTIONAL if (frame[c] == "").all()])
 
 
+def _names(rows: "pa.Table", attempts: Sequence[Attempt]) -> list[str]:
+    """Return the name of each row's attempt, or its label if that attempt is gone."""
+    places = {attempt.key: place for place, attempt in enumerate(attempts)}
+    own: Iterable[int | None] = map(places.get, rows[ATTEMPT].to_pylist())
+    if rows[ATTEMPT].null_count:
+        whose = [(attempt.label, attempt.request) for attempt in attempts]
+        own = places_by_order(rows.to_pylist(), whose)
+    labels = zip(rows["protocol"].to_pylist(), own, strict=True)
+    return [label if k is None else attempts[k].name for label, k in labels]
+
+
 def _compact(columns: Mapping[str, "pa.Array"]) -> "pa.Table":
     """Return the columns in order; those of strings hold each distinct one once."""
     import pyarrow as pa
@@ -121,7 +132,7 @@ def _compact(columns: Mapping[str, "pa.Array"]) -> "pa.Table":
 def _schema() -> "pa.Schema":
     import pyarrow as pa
 
-    kinds = dict.fromkeys((*TEXT_COLUMNS, *_OPTIONAL, "note"), pa.string())
+    kinds = dict.fromkeys((*TEXT_COLUMNS, *_OPTIONAL, "note", ATTEMPT), pa.string())
     kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
     return pa.schema(kinds)
 

@@ -1,45 +1,21 @@
-"""Export of a sweep's tables as CSV and Parquet files."""
+"""Data frames as the contents of CSV and Parquet files."""
 
 import csv
 import io
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
-def write_tables(
-    folder: Path, summary: "pd.DataFrame", rows: "pd.DataFrame", cases: "pd.DataFrame"
-) -> tuple[Path, ...]:
-    """Write tables atomically as CSV and Parquet (``cases`` only as CSV).
-
-    In CSV, strings that a spreadsheet would evaluate as formulas get a leading
-    apostrophe. Non-finite values are written as ``nan``, ``inf`` or ``-inf``, and an
-    axis that a sweep lacks as an empty cell.
-
-    Returns:
-        The files ``table`` (the summary), ``rows`` and ``cases`` in ``folder``, which
-        is created if missing.
-    """
-    contents = {
-        "table.csv": frame_to_csv(summary),
-        "table.parquet": _to_parquet(summary),
-        "rows.csv": frame_to_csv(rows),
-        "rows.parquet": _to_parquet(rows),
-        "cases.csv": frame_to_csv(cases),
-    }
-    make_folder(folder)
-    for name, content in contents.items():
-        write_file(folder / name, content)
-    return tuple(folder / name for name in contents)
-
-
 def frame_to_csv(frame: "pd.DataFrame") -> bytes:
-    """Return a frame as CSV, using Arrow, which is much faster than pandas."""
+    """Return a frame as CSV, using Arrow, which is much faster than pandas.
+
+    Strings that a spreadsheet would evaluate as formulas get a leading apostrophe.
+    Non-finite values are written as ``nan``, ``inf`` or ``-inf``.
+    """
     import pandas as pd
     import pyarrow as pa
     from pyarrow.csv import WriteOptions, write_csv
@@ -47,7 +23,7 @@ def frame_to_csv(frame: "pd.DataFrame") -> bytes:
     columns, quoted = {}, False
     for place, name in enumerate(frame.columns):
         column = frame[name]
-        if column.dtype.kind in "iuf":
+        if column.dtype.kind in "iuf" and column.dtype != "Int64":  # it may have gaps
             cells = pa.array(column.to_numpy(), from_pandas=False)
         else:
             codes, known = pd.factorize(column)  # -1 is a missing value
@@ -66,7 +42,7 @@ def frame_to_csv(frame: "pd.DataFrame") -> bytes:
     return buffer.getvalue()
 
 
-def _to_parquet(frame: "pd.DataFrame") -> bytes:
+def frame_to_parquet(frame: "pd.DataFrame") -> bytes:
     """Return a frame as Parquet; columns of mixed type become strings."""
     import pandas as pd
 

@@ -155,7 +155,7 @@ def test_a_target_epsilon_is_not_shown_with_the_default_noise():
     result = dfl.benchmark(trainer=trainers, **STUDY | {"rounds": [2, 3]})
     frame = result.to_frame().query("rounds == 3")
     names = ["dp-gossip epsilon=2", "dp-gossip noise_multiplier=3"]
-    assert frame["training.trainer"].tolist() == names
+    assert frame["trainer"].tolist() == names
     assert frame["noise-multiplier"].fillna(0).tolist() == [0, 3]
     figure = result.plot(name="lines", axis="rounds")
     assert titles_of(figure) == ["epsilon = 2", "noise multiplier = 3"]

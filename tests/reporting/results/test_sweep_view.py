@@ -334,7 +334,7 @@ def test_rows_carry_the_sweep_the_axes_and_the_replicate_seed(root):
     assert len(frame) == 6 * 3
     assert set(frame["seed"]) == {0, 1, 2}
     assert set(frame["sweep"]) == {"made"}
-    peers = frame[frame["peer"] >= 0]
+    peers = frame.dropna(subset="peer")
     for (epsilon, seed), own in peers.groupby(["unlearning.0.epsilon", "seed"]):
         assert tuple(own["value"]) == PEERS[epsilon, seed]
 
@@ -342,8 +342,9 @@ def test_rows_carry_the_sweep_the_axes_and_the_replicate_seed(root):
 def test_the_table_has_the_rows_of_the_frame(root):
     view = SweepView.open(root)
     assert isinstance(view.table, ResultsTable)
-    columns = list(view.table.frame.columns)
-    pd.testing.assert_frame_equal(view.table.frame, view.frame[columns])
+    expected = view.table.frame.replace(-1, pd.NA)
+    expected = expected.astype({"peer": "Int64", "hop": "Int64"})
+    pd.testing.assert_frame_equal(view.frame[list(expected)], expected)
 
 
 def test_axes_that_are_tables_and_lists_become_cells(tmp_path):

@@ -40,6 +40,7 @@ from dfl_unlearn.reporting.plots.recovery import draw_recovery
 from dfl_unlearn.reporting.results.benchmark_table import (
     BenchmarkTable,
     Block,
+    selected_blocks,
     side_by_side,
 )
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
@@ -49,10 +50,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    Where,
-    selected_blocks,
-)
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mode_words
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import GREY, INK

@@ -1,16 +1,13 @@
 """Selection of a sweep's results by the values of its axes and by protocol."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import shortened
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
-from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import setting_word
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -92,29 +89,10 @@ def with_full_names(
 ) -> dict[str, Any]:
     """Return a filter whose keys are those of ``axis_or_dimension``, or of ``keep``."""
     validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
-    named = {
+    return {
         key if key in keep else _filtered_axis(view, key, given): given
         for key, given in (where or {}).items()
     }
-    return {axis: _as_in_view(view, axis, given) for axis, given in named.items()}
-
-
-def _as_in_view(view: SweepView, axis: str, given: Any) -> Any:
-    """Replace lists of ids, nodes or edges by the numbers that a view shows."""
-    if axis not in view.axes or "forget" not in axis:
-        return given
-    points = {case.name: case.point for case in view.cases}
-    numbers = {
-        str(shown(entry["point"][axis])): shown(points[entry["case"]][axis])
-        for folder in view.folders
-        for entry in read_sweep_plan(folder)["cases"]
-        if entry["case"] in points and axis in entry["point"]
-    }
-    if not isinstance(given, list | tuple):
-        return numbers.get(str(shown(given)), given)
-    if any(str(shown(one)) not in numbers for one in given):
-        given = [given] if shown(given) in numbers else given  # one list, not several
-    return [numbers.get(str(shown(one)), one) for one in given]
 
 
 def matching(
@@ -150,25 +128,6 @@ def matching(
             f"{validate.safe_repr(where)}; leave out a condition"
         )
     return kept
-
-
-def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
-    """Return the settings and methods that pass a filter, with their reference rows."""
-    where = with_full_names(table.view, where, keep=["request"])  # a table words these
-    named = [d for d in (table.view.dimensions if where else ()) if d.name in where]
-    settings = [
-        {d.name: block.value(d, row) for d in named}
-        | {**block.setting, "protocol": row.method}
-        for block in table.blocks
-        for row in block.rows
-        if row.world == "after"
-    ]
-    kept, blocks = iter(matching(table.view, settings, where)), []
-    for block in table.blocks:
-        rows = tuple(row for row in block.rows if row.world != "after" or next(kept))
-        if any(row.world == "after" for row in rows):
-            blocks.append(replace(block, rows=rows))
-    return blocks
 
 
 def _meant_values(axis: str, wanted: Any, values: Sequence[Any]) -> list[str]:
