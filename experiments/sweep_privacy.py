@@ -53,12 +53,8 @@ from settings import choose, folder_of, told_missing
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
-from dfl_unlearn.reporting.plots.paper.figure import render
-from dfl_unlearn.reporting.plots.sweeps import (
-    draw_sweep,
-    privacy_utility,
-    save_sweep_figures,
-)
+from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.sweeps import privacy_utility, save_sweep_figures
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -131,7 +127,7 @@ def main(arguments: list[str] | None = None) -> None:
         print(line)
     joined = SweepView.join([folder / name for name in CURVES])
     (folder / "figures").mkdir(exist_ok=True)
-    figure = draw_sweep(partial(privacy_utility, joined))
+    figure = filled(partial(privacy_utility, joined))
     for kind in ("png", "pdf"):
         place = folder / "figures" / f"privacy-utility.{kind}"
         place.write_bytes(render(figure, kind))

@@ -334,9 +334,9 @@ def test_a_figure_does_not_hide_that_few_gradients_took_long():
     seconds = result.to_frame()["cost-simulated-seconds"]
     assert seconds["newton-fisher"] > seconds["retrain"] > seconds["fine-tune"]
     assert "in simulated time: newton-fisher." in result.plot(size="column").caption
-    assert f"{seconds['newton-fisher']:.1f} s" in texts(costs=["time"])
-    with pytest.raises(DflUnlearnError, match=r"costs: .*euros"):
-        result.plot(costs=["euros"])
+    assert f"{seconds['newton-fisher']:.1f} s" in texts(metrics=[seconds.name])
+    with pytest.raises(DflUnlearnError, match=r"metrics: .*euros"):
+        result.plot(metrics=["euros"])
 
 
 def test_a_regression_has_errors_and_names_stay_text():

@@ -17,7 +17,6 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data.retraining_gap import retraining_gaps
 from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_test_set
 from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
 
@@ -60,7 +59,6 @@ def test_final_scores_have_the_sign_and_unit_of_the_training_curve(result):
     assert curves.fraction == percent
     axis = plot(result.run, "accuracy-bytes").axes[0].yaxis
     assert ("%" in axis.get_major_formatter()(0.5, 0)) == percent
-    assert "error" not in retraining_gaps(result, "test").unit
     assert "nats" not in {row["unit"] for row in result.table.rows}
     assert "error above" not in report_page(result)
 

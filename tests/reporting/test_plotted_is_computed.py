@@ -162,13 +162,11 @@ def topology(figure, frame, result):
 
 def methods(figure, frame, result):
     for metric, own in frame.groupby("metric"):
-        scores = 100 * by_name(result, metric, own["name"])
-        close(own["score"], scores)
-        close(own["mean"], scores - 100 * by_name(result, metric, ["retrained"]))
-    close(
-        frame["cost-gradient-evaluations"],
-        by_name(result, "cost-gradient-evaluations", frame["name"]),
-    )
+        close(own["mean"], by_name(result, metric, own["name"]))
+    by_peer = result.to_frame(peers=True).groupby("method")["test-accuracy"]
+    own = frame[frame["metric"] == "test-accuracy"]
+    close(own["low"], by_peer.min()[own["name"]])
+    close(own["high"], by_peer.max()[own["name"]])
     assert_drawn(figure, frame["mean"])
 
 
@@ -279,8 +277,12 @@ def test_a_studys_figures_show_its_frame_under_the_users_names(kind, axes, tmp_p
         else:
             frame = frame[frame["claim"] != ""]
             assert_means(frame, table, point, "test-accuracy")
-        assert_drawn(figure, frame["mean"])
         shown = " ".join(texts(figure))
+        if name == "comparison":
+            means = frame.query("metric == 'test-accuracy'")["mean"]
+            assert all(f"{100 * mean:.1f}" in shown for mean in means)
+        else:
+            assert_drawn(figure, frame["mean"])
         assert all(given in shown for given in ("Ours", "Gold"))
         assert "newton-fisher" not in shown
         assert figure.caption

@@ -13,13 +13,11 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     add_caption,
     add_title,
+    fit_size,
     keep_rows,
-    resize,
-    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
-    scale_length_to_font,
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
@@ -49,13 +47,9 @@ def dilution(view: ResultsView, figure: Figure) -> None:
     peer. If gossip rounds followed a local correction, dots show the measured values,
     and a second panel the loss on the forget set at each distance.
     """
-    width, narrow = width_and_panel_stacking(figure)
-    shares, losses = (
-        remaining_correction_fractions(view),
-        forget_losses_during_gossip(view),
-    )
-    high = (5.0 if losses else 2.3) if narrow else 3.1
-    resize(figure, width, scale_length_to_font(high))
+    shares = remaining_correction_fractions(view)
+    losses = forget_losses_during_gossip(view)
+    narrow = fit_size(figure, 5.0 if losses else 2.3, 3.1)
     if losses:
         first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
         owner = peer_label(view.topology.labels, losses.source)

@@ -24,6 +24,7 @@ from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
     add_title,
+    fit_size,
     keep_rows,
     legend_below,
     resize,
@@ -114,8 +115,7 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
     """Draw a curve for each protocol, and a dashed one for the original models."""
     _, panels = unlearning_panels(view, metric)
     curves = [panel_means_by_hop(panel) for panel in panels]
-    width, narrow = width_and_panel_stacking(figure, 5.5)
-    resize(figure, width, scale_length_to_font(2.1 if narrow else 2.8))
+    fit_size(figure, 2.1, 2.8, 5.5)
     axes = figure.subplots()
     for panel, curve in zip(panels, curves, strict=True):
         look = EVEN | {"marker": ".", "markersize": 4}
@@ -156,13 +156,9 @@ def _draw_remaining_by_hop(view: ResultsView, figure: Figure, metric: str) -> No
 def _draw_spread_by_hop(view: InfluenceView, figure: Figure) -> None:
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
-    width, narrow = width_and_panel_stacking(figure)
     curves = mean_influence_by_hop(trace)
-    resize(
-        figure,
-        width,
-        scale_length_to_font(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))),
-    )
+    labelled = 0.8 + 0.15 * len(curves)
+    fit_size(figure, max(2.3, labelled), max(3.1, labelled))
     axes = figure.subplots()
     draw_hop_distance_curves(axes, curves)
     axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
@@ -255,8 +251,7 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     topologies, whose hops refer to the run's fixed topology.
     """
     trace, labels = view.influence(), view.topology.labels
-    width, narrow = width_and_panel_stacking(figure, 5.5)
-    resize(figure, width, scale_length_to_font(2.1 if narrow else 2.8))
+    fit_size(figure, 2.1, 2.8, 5.5)
     axes = figure.subplots()
     shown, far = arrival_rounds(view), int(trace.hops.max())
     members = view.topology.members

@@ -12,14 +12,12 @@ from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
+    fit_size,
     keep_rows,
     legend_below,
-    resize,
-    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
-    scale_length_to_font,
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
@@ -50,8 +48,7 @@ def influence_course(view: ResultsView, figure: Figure) -> None:
     times, so this figure is drawn only when it is named.
     """
     course = CourseOfInfluence.of(view)
-    width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
-    resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
+    fit_size(figure, 2.3, 2.9, TWO_COLUMNS)
     legend_below(figure, draw_course(figure.subplots(), course))
     averaged = "the peers"
     if len(course.unasked.members) < view.topology.n:

@@ -1,6 +1,6 @@
 """Matplotlib markers and bars in a method's style, filled by its guarantee."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import cache, partial
 from typing import Any
 
@@ -82,20 +82,13 @@ def method_bar(colour: str, claim: GuaranteeStatement) -> dict[str, Any]:
     return {"facecolor": _fill(colour, claim), "edgecolor": colour, "hatch": hatch}
 
 
-def guarantees_by_label(
-    claims: Iterable[GuaranteeStatement], look: Callable[[GuaranteeStatement], object]
-) -> dict[str, GuaranteeStatement]:
-    """Return a legend's labels, each with one of the guarantees that look alike."""
-    alike = grouped((str(look(one)), one) for one in strongest_first(claims))
-    return {" or ".join(map(str, same)): same[0] for same in alike.values()}
-
-
 def guarantee_keys(claims: Iterable[GuaranteeStatement]) -> list[Line2D]:
     """Return legend entries that explain the fills of these guarantees."""
     marker = partial(method_marker, MethodStyle(GREY, "circle"))
+    alike = grouped((fill_opacity(one), one) for one in strongest_first(claims))
     return [
-        Line2D([], [], linestyle="", label=label, **marker(claim))
-        for label, claim in guarantees_by_label(claims, fill_opacity).items()
+        Line2D([], [], ls="", label=" or ".join(map(str, same)), **marker(same[0]))
+        for same in alike.values()
     ]
 
 

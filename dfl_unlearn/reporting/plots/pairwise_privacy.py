@@ -10,12 +10,10 @@ from dfl_unlearn.reporting.plots.influence import hops_from
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_caption,
     add_title,
+    fit_size,
     keep_rows,
     legend_below,
-    resize,
-    width_and_panel_stacking,
 )
-from dfl_unlearn.reporting.plots.paper.text_wrapping import scale_length_to_font
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     PrivacyByPeer,
@@ -36,15 +34,12 @@ def pairwise_epsilon_by_hops(view: ResultsView, figure: Figure) -> None:
     its final model. After training without noise, the figure says that no ε holds.
     """
     privacy, source = privacy_by_peer(view), view.source_peer
-    shares, name = (
-        np.full(view.topology.n, np.nan),
-        "influence: unknown after a request",
-    )
+    shares = np.full(view.topology.n, np.nan)
+    name = "influence: unknown after a request"
     if source not in inexactly_unlearned_peers(view.run):
         trace = view.influence()
         shares, name = trace.shares()[-1], f"mean influence{MEASURED[trace.mode]}"
-    width, narrow = width_and_panel_stacking(figure)
-    resize(figure, width, scale_length_to_font(4.2 if narrow else 2.9))
+    narrow = fit_size(figure, 4.2, 2.9)
     left, right = figure.subplots(*((2, 1) if narrow else (1, 2)))
     _draw_epsilon(left, privacy)
     hops = privacy.loss.hops

@@ -24,6 +24,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
 )
 from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_guarantee
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     RETAINED_CLASSES,
@@ -33,9 +34,12 @@ from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     metric_titles,
     panels_in_rows,
     recovery_of_outcomes,
+    recovery_of_sweep,
     recovery_rows,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _MOST_BANDS = 4  # more would hide each other
 
@@ -57,6 +61,17 @@ def recovery(
             None shows all that were measured.
     """
     draw_recovery(recovery_of_outcomes(view), figure, metrics)
+
+
+def sweep_recovery(
+    view: SweepView,
+    figure: Figure,
+    *,
+    metrics: Sequence[str] | None = None,
+    where: Where = None,
+) -> None:
+    """Draw the ``recovery`` plot with means over seeds and a row for each setting."""
+    draw_recovery(recovery_of_sweep(BenchmarkTable.of(view), where), figure, metrics)
 
 
 def draw_recovery(

@@ -10,13 +10,14 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.reporting.plots._style import SHAPES, log_axis, number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     add_caption,
     add_title,
+    fit_size,
     keep_rows,
     legend_below,
     resize,
@@ -27,6 +28,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
     wrapped_row_labels,
 )
+from dfl_unlearn.reporting.plots.protocol_tradeoffs import draw_ranges
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
@@ -34,22 +36,20 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     series_rows,
     suits_log_axis,
 )
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
+from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
 from dfl_unlearn.reporting.results.figure_data.training import (
     ConsensusCurve,
     ScoreCurves,
     consensus_distance_curve,
     label_by_trainer,
+    peer_ranges,
     protocols_of,
     score_curves_on_test_set,
     score_vs_bytes_curves,
     score_vs_rounds_curves,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
@@ -64,15 +64,13 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     width, narrow = width_and_panel_stacking(figure)
     high = scale_length_to_font(2.3 if narrow else 2.9)
     resize(figure, width, high)
-    if scores.final:
-        part = 0.36 if narrow else 0.24
-        names, row = wrapped_row_labels(
-            (one.name for one in scores.final), part * width
-        )
-        rows, frame = (
-            row * len(names),
-            scale_length_to_font(0.75),
-        )  # title, ticks and label
+    sign = -1 if view.run.score in ("mse", "loss") else 1
+    final = peer_ranges(view, f"test-{view.run.score}", sign) if view.outcomes else []
+    if final:
+        room = (0.36 if narrow else 0.24) * width
+        names, row = wrapped_row_labels((one.name for one in final), room)
+        rows = row * len(names)
+        frame = scale_length_to_font(0.75)  # title, ticks and label
         if narrow:
             left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
         else:
@@ -80,8 +78,9 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
         resize(
             figure, width, high + rows + frame if narrow else max(high, rows + frame)
         )
-        _draw_final_scores(right, scores.final, names, view.styles)
-        number_axis(right, "x", unit)
+        labels = dict(zip((one.name for one in final), names, strict=True))
+        draw_ranges(right, view, final, labels, unit)
+        right.set_title("Final (separate scale)")
     else:
         left = figure.subplots()
     band = left.fill_between(scores.mean.x, scores.worst.y, scores.best.y)
@@ -91,14 +90,14 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     left.set_ylabel(scores.name)
     number_axis(left, "y", unit)
     left.set_title(f"Training\n{scores.sampled}".rstrip())
-    keys = guarantee_keys(one.claim for one in scores.final)
+    keys = guarantee_keys(one.claim for one in final)
     legend_below(figure, [left.lines[0], band, *keys])
     add_caption(figure, f"The peers' {scores.name} during training.")
-    if scores.final:
+    if final:
         add_caption(
             figure, "The second panel has the mean and the range of the final models."
         )
-    keep_rows(figure, lambda: _score_rows(scores))
+    keep_rows(figure, lambda: [*_score_rows(scores), *map(vars, final)])
 
 
 def _score_rows(scores: ScoreCurves) -> Rows:
@@ -106,7 +105,6 @@ def _score_rows(scores: ScoreCurves) -> Rows:
         scores.mean.x, scores.mean.y, scores.worst.y, scores.best.y, strict=True
     ):
         yield {"round": t, **vars(PeerRange("training", NO_REQUEST, *values))}
-    yield from map(vars, scores.final)
 
 
 @plots.register("accuracy-bytes")
@@ -135,8 +133,7 @@ def _draw_runs(
     curves: Sequence[Series], runs: Mapping[str, TrainedRun], figure: Figure
 ) -> Axes:
     """Draw one line per run with a marker at its end, and the axis of their score."""
-    width, narrow = width_and_panel_stacking(figure)
-    resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
+    fit_size(figure, 2.3, 2.9)
     axes = figure.subplots()
     first, colours = next(iter(runs.values())), _colours_of_runs(runs.values())
     for curve, colour, shape in zip(curves, colours, cycle(SHAPES)):
@@ -183,14 +180,16 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
 def consensus(view: ResultsView, figure: Figure) -> None:
     """Mean squared distance of the peers' models from their average, by round."""
     shown = consensus_distance_curve(view)
-    width, narrow = width_and_panel_stacking(figure)
-    resize(figure, width, scale_length_to_font(2.1 if narrow else 2.5))
+    fit_size(figure, 2.1, 2.5)
     axes = figure.subplots()
     _draw_over_rounds(axes, shown.training)
     _mark_events(axes, view)
     keys = [axes.lines[0]]
     for label, (claim, point) in zip(view.labels, shown.after, strict=True):
-        mark = _marker_style(claim, view.styles[label])
+        mark = method_marker(view.styles[label], claim, 6) | {
+            "linestyle": "",
+            "zorder": 4,
+        }
         name = escape_without_truncating(point.name)
         axes.plot(point.x, point.y, label=name, clip_on=False, **mark)
         name = f"{name} ({claim})"
@@ -244,33 +243,3 @@ def _draw_over_rounds(axes: Axes, series: Series) -> None:
     axes.set_xlabel("round")
     number_axis(axes, "x", "integer")
     axes.grid(axis="y")
-
-
-def _draw_final_scores(
-    axes: Axes,
-    shown: Sequence[PeerRange],
-    names: list[str],
-    styles: Mapping[str, MethodStyle],
-) -> None:
-    """Draw each model's mean and range over peers."""
-    for k, one in enumerate(shown):
-        mark = _marker_style(one.claim, styles.get(one.name))
-        axes.hlines(k, one.low, one.high, color=mark["color"], linewidth=6, alpha=0.28)
-        axes.plot(one.mean, k, **mark)
-    axes.set_yticks(range(len(shown)), names)
-    axes.tick_params(axis="y", length=0)
-    axes.set_ylim(len(shown) - 0.4, -0.6)
-    axes.margins(x=0.12)
-    axes.grid(axis="x")
-    axes.spines["left"].set_visible(False)
-    axes.set_title("Final (separate scale)")
-
-
-def _marker_style(
-    claim: GuaranteeStatement, style: MethodStyle | None
-) -> dict[str, Any]:
-    """Return an outcome's marker; its fill shows its guarantee."""
-    if style is None:
-        return {"marker": "|", "color": INK, "markersize": 11, "markeredgewidth": 1.6}
-    mark = method_marker(style, claim, 6)
-    return mark | {"linestyle": "", "zorder": 4}

@@ -3,6 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -14,8 +15,9 @@ from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.trial import Measurement, Trial, Worlds
@@ -69,14 +71,9 @@ def measured_trials(
         modes = (row.get(INFLUENCE_MODE, "") for row in tables[k].rows)
         against_twin = network_scores(tables[k], controls.AGAINST_TWIN)["after"]
         is_poisoned = forgets_poison(view.run.data, request)
-        yield Trial(
-            method=name,
-            seed=view.run.config.public_seed,
-            request_id=request.request_id,
+        yield replace(
+            _trial(name, outcome, tables[k], metrics),
             kind="poisoned" if is_poisoned else request.kind,
-            attempt=Attempt.of(outcome, name),
-            scores=scores[k],
-            measurements=_measurements(tables[k], metrics),
             named=view.shown_metrics,
             facts=request_facts(outcome),
             notes=(
@@ -88,8 +85,42 @@ def measured_trials(
                 *controls.setting_notes(outcome, against_twin),
             ),
             influence_mode=joined_modes(modes),
-            outcome=outcome,
         )
+
+
+def figure_rows(
+    view: ResultsView, metric: str, tables: Sequence[ResultsTable] | None = None
+) -> list[Row]:
+    """Return the rows of all requests with one metric, named as ``view.labels`` are.
+
+    ``tables`` replace the view's own measurements.
+    """
+    _ = view.guarantees  # tests any claim of exactness
+    own = zip(
+        view.labels, view.outcomes, tables or view.measured((metric,)), strict=True
+    )
+    trials = (replace(_trial(*one, [metric]), named=[metric]) for one in own)
+    return [
+        row
+        if row.world == "after"
+        else replace(row, method=f"{row.method} {asked}".strip())
+        for asked, alike in grouped(zip(view.asked, trials, strict=True)).items()
+        for row in merge_trials(alike)
+    ]
+
+
+def _trial(
+    name: str, outcome: Outcome, table: ResultsTable, metrics: Container[str]
+) -> Trial:
+    return Trial(
+        method=name,
+        seed=outcome.run.config.public_seed,
+        request_id=outcome.request.request_id,
+        attempt=Attempt.of(outcome, name),
+        scores=network_scores(table, metrics),
+        measurements=_measurements(table, metrics),
+        outcome=outcome,
+    )
 
 
 def _measurements(

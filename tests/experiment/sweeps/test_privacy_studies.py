@@ -182,10 +182,11 @@ def vacuous():
     return dfl.benchmark(request=REQUEST, protocols=protocols, **STUDY)
 
 
-@pytest.mark.parametrize("name", ["comparison", "gap-cost"])
-def test_a_comparison_marks_a_vacuous_epsilon(vacuous, name):
-    labels = legend_of(vacuous.plot(name=name))
+def test_a_comparison_marks_a_vacuous_epsilon(vacuous):
+    labels = legend_of(vacuous.plot(name="gap-cost"))
     assert sum("vacuous" in label for label in labels) == 1
+    texts = vacuous.plot(name="comparison").axes[0].texts
+    assert sum("vacuous" in text.get_text() for text in texts) == 1
 
 
 def test_private_training_notes_a_weak_delta_and_a_vacuous_epsilon(clipping):

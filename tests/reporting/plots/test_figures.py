@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from results.handmade import made_outcome, made_run, three_outcomes
 
+import dfl_unlearn as dfl
 from dfl_unlearn import Topology
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.accounting.certificate import Status
@@ -25,7 +26,7 @@ from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import select_snapshot_rows
-from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_test_set
+from dfl_unlearn.reporting.results.figure_data.training import peer_ranges
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import CURVES, INFLUENCE
 from dfl_unlearn.reporting.scales.layouts import node_positions
@@ -131,10 +132,11 @@ def test_a_heuristic_result_never_looks_like_a_certified_one():
 
 
 def test_the_heuristic_bar_is_hatched_and_named(view):
-    figure = draw("methods", view)
+    figure = draw("comparison", view)
     hatched = [p for axes in figure.axes for p in axes.patches if p.get_hatch()]
-    assert {p.get_hatch() for p in hatched} == {"////"}
-    assert {"certified", "heuristic", "no certificate"} <= set(texts(figure))
+    assert {p.get_hatch() for p in hatched} == {"////////"}
+    keys = set(texts(draw("methods", view)))
+    assert {"certified", "heuristic or no certificate"} <= keys
 
 
 def test_the_influence_scale_darkens_steadily():
@@ -285,22 +287,16 @@ def test_figures_name_peers_with_letters_that_their_font_has():
     ]
 
 
+@pytest.mark.long
 def test_every_request_has_a_retrained_network_of_its_own():
-    run = made_run()
-    outcomes = []
-    for peer, score in ((1, 0.25), (2, 0.75)):
-        request = ForgetRequest.whole_peer(peer, request_id=f"r{peer}")
-        outcome = made_outcome(run, "fine-tune", None, request=request)
-        last = replace(run.history, accuracy=np.full_like(run.history.accuracy, score))
-        reference = replace(outcome.reference, history=last)
-        outcomes.append(replace(outcome, reference=reference))
-    shown = score_curves_on_test_set(ResultsView.of(outcomes)).final
+    data = dfl.PeerData.load("digits", peers=4, partition="dirichlet")
+    run = dfl.simulate("path", data, "logistic", rounds=3)
+    requests = [ForgetRequest.whole_peer(k, request_id=f"r{k}") for k in (1, 2)]
+    outcomes = [dfl.unlearn(run, x, "fine-tune", reference=True) for x in requests]
+    shown = peer_ranges(ResultsView.of(outcomes), "test-accuracy")
     means = {one.name: one.mean for one in shown}
-    assert list(means) == [
-        "before",
-        "fine-tune r1",
-        "fine-tune r2",
-        "retrained r1",
-        "retrained r2",
-    ]
-    assert (means["retrained r1"], means["retrained r2"]) == (0.25, 0.75)
+    assert len(means) == 6
+    for name, outcome in zip(("r1", "r2"), outcomes, strict=True):
+        expected = outcome.reference.history.accuracy[-1].mean()
+        assert means[f"retrained {name}"] == pytest.approx(expected)
+    assert means["retrained r1"] != means["retrained r2"]

@@ -309,13 +309,20 @@ def test_a_marker_shows_around_one_that_hides_it():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("name", "which"), [("comparison", "x"), ("recovery", "y"), ("gap-cost", "y")]
-)
+@pytest.mark.parametrize(("name", "which"), [("recovery", "y"), ("gap-cost", "y")])
 def test_a_metric_has_one_scale_in_all_settings(study, name, which):
     limits = [getattr(axes, f"get_{which}lim")() for axes in plot(study, name).axes]
     half = len(limits) // 2
     assert limits[:half] == limits[half:] != []
+
+
+@pytest.mark.long
+def test_the_bars_of_a_cost_have_one_scale_in_all_settings(study):
+    figure = plot(study, "comparison", metrics=["cost-payload-bytes"])
+    widths = np.array([bar.get_width() for bar in figure.axes[0].patches])
+    means = figure.frame()["mean"]
+    assert figure.frame()["setting"].nunique() > 1
+    np.testing.assert_allclose(widths / widths.max(), means / means.max())
 
 
 @pytest.mark.long

@@ -9,10 +9,9 @@ from results.made_sweep import claimed, make_sweep, per_peer, row
 
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import COLUMN, SMALLEST, TWO_COLUMNS
-from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.sweeps import (
     axis_lines,
-    draw_sweep,
     front_against_gap,
     heat,
     privacy_utility,
@@ -83,7 +82,7 @@ def networks(tmp_path_factory):
 
 def drawn(entry, *args, **kwargs):
     view, *more = args
-    return draw_sweep(lambda figure: entry(view, figure, *more, **kwargs))
+    return filled(lambda figure: entry(view, figure, *more, **kwargs))
 
 
 def texts(figure):

@@ -13,9 +13,9 @@ from results.made_sweep import claimed, make_sweep, row
 from results.sweep_samples import NEWTON, network_sweep, privacy_sweep, recovery_sweep
 
 from dfl_unlearn.reporting.plots import draw, plot
+from dfl_unlearn.reporting.plots.paper.figure import filled
 from dfl_unlearn.reporting.plots.sweeps import (
     axis_lines,
-    draw_sweep,
     front_against_gap,
     privacy_utility,
 )
@@ -45,7 +45,7 @@ def marked(axes):
 
 def both(root, entry):
     sweep = SweepView.open(root)
-    return report_page(sweep), draw_sweep(partial(entry, sweep))
+    return report_page(sweep), filled(partial(entry, sweep))
 
 
 @pytest.fixture(scope="module")

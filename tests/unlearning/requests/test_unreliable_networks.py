@@ -337,7 +337,7 @@ def test_with_a_schedule_own_messages_give_a_lower_bound_that_is_never_best():
     for figure in (
         result.plot(name="lines", axis="training-rounds", metric=time),
         result.plot(metrics=[time]),
-        compared.plot(costs=["time"]),
+        compared.plot(metrics=[time]),
     ):
         assert any("lower bound" in text.get_text() for text in figure.findobj(Text))
 

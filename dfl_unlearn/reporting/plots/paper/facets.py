@@ -40,11 +40,7 @@ def setting_panels(
     the width of the labels on the left, all in inches. ``subtitles`` name the panels
     of the first setting. More than ``most`` settings are refused.
     """
-    if len(settings) > most:
-        raise InvalidArgumentError(
-            f"where: must leave at most {most} settings, got {len(settings)}; "
-            "fix an axis with where={axis: value}"
-        )
+    check_setting_count(len(settings), most)
     panels = panel_grid(figure, each * len(settings), columns, **grid)
     room = (size[0] - margin) * min(each, columns) / columns - 0.15
     if not requested_size_and_font(figure).own_style and each > 1:
@@ -68,6 +64,15 @@ def setting_panels(
     titles += text_height(subtitles)
     resize(figure, size[0], rows * size[1] + titles)
     return panels
+
+
+def check_setting_count(count: int, most: int = MOST_PANELS) -> None:
+    """Refuse more settings than one figure can show."""
+    if count > most:
+        raise InvalidArgumentError(
+            f"where: must leave at most {most} settings, got {count}; "
+            "fix an axis with where={axis: value}"
+        )
 
 
 def share_axis(panels: Sequence[Axes], which: str) -> None:

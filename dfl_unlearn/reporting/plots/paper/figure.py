@@ -251,6 +251,17 @@ def resize(figure: Figure, width: float, height: float) -> None:
     figure.set_size_inches(sheet.width or width, sheet.height or round(height, 2))
 
 
+def fit_size(
+    figure: Figure, narrow_height: float, wide_height: float, usual: float = WIDTH
+) -> bool:
+    """Give a figure the height that suits its width, and tell if it is narrow."""
+    width, narrow = width_and_panel_stacking(figure, usual)
+    resize(
+        figure, width, scale_length_to_font(narrow_height if narrow else wide_height)
+    )
+    return narrow
+
+
 def add_height(figure: Figure, height: float) -> None:
     """Increase a figure's height unless the user has fixed it."""
     resize(figure, figure.get_figwidth(), figure.get_figheight() + height)

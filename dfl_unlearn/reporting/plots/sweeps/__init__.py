@@ -13,21 +13,17 @@ from functools import partial
 from itertools import combinations
 from pathlib import Path
 
-from matplotlib.figure import Figure
-
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format
 from dfl_unlearn.reporting.plots.gap_against_cost import sweep_gap_against_cost
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.protocol_comparison import sweep_comparison
+from dfl_unlearn.reporting.plots.recovery import sweep_recovery
 from dfl_unlearn.reporting.plots.requests import sweep_requests
 from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
     front_against_gap,
-)
-from dfl_unlearn.reporting.plots.sweeps.method_comparison import (
-    sweep_comparison,
-    sweep_recovery,
 )
 from dfl_unlearn.reporting.plots.sweeps.metric_curves import (
     axis_lines,
@@ -37,17 +33,6 @@ from dfl_unlearn.reporting.plots.sweeps.metric_curves import (
 )
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY as UTILITY
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    axis_or_dimension as axis_or_dimension,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    short_names as short_names,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    with_full_names as with_full_names,
-)
-from dfl_unlearn.reporting.results.sweep_cases import shown as shown
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _LOG = logging.getLogger(__name__)
@@ -71,7 +56,7 @@ def save_sweep_figures(
     written = []
     for name, entry in _candidate_plots(view):
         try:
-            figure = draw_sweep(partial(entry, view))
+            figure = filled(partial(entry, view))
         except (MissingInputError, InvalidArgumentError) as error:
             _LOG.info("%s: skipped, %s", name, error)
             continue
@@ -80,11 +65,6 @@ def save_sweep_figures(
             write_file(path, render(figure, format))
             written.append(path)
     return tuple(written)
-
-
-def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
-    """Fill a new windowless figure with e.g. ``partial(privacy_utility, view)``."""
-    return filled(entry)
 
 
 def default_sweep_plot(view: SweepView) -> str:

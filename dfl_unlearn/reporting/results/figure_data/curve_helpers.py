@@ -9,7 +9,6 @@ from numpy.typing import ArrayLike, NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import NO_CLAIM, GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
@@ -42,27 +41,6 @@ def series_rows(
     for curve in curves:
         for at, value in zip(curve.x.tolist(), curve.y.tolist(), strict=True):
             yield {**same, "series": curve.name, x: at, y: value}
-
-
-def value_range_over_peers(
-    name: str, claim: GuaranteeStatement, values: Floats
-) -> PeerRange:
-    """Return the range of values of shape ``(N,)``; NaN if there are none."""
-    if not values.size:
-        return PeerRange(name, claim, np.nan, np.nan, np.nan)
-    return PeerRange(name, claim, float(values.mean()), values.min(), values.max())
-
-
-def values_by_peer(table: ResultsTable, metric: str, world: str) -> dict[int, float]:
-    """Return a metric at each peer that has it."""
-    rows = table.filter(metric=metric, world=world).rows
-    return {row["peer"]: row["value"] for row in rows if row["peer"] >= 0}
-
-
-def metric_per_peer(table: ResultsTable, metric: str, world: str) -> Floats:
-    """Return a metric at the peers, shape ``(N,)``; empty if one is not finite."""
-    values = np.fromiter(values_by_peer(table, metric, world).values(), np.float64)
-    return values if np.isfinite(values).all() else values[:0]
 
 
 def check_metrics(metrics: Sequence[str], known: list[str]) -> None:

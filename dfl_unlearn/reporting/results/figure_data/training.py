@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields, is_dataclass
 import numpy as np
 
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
@@ -18,10 +18,10 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
     Series,
-    metric_per_peer,
     suits_log_axis,
-    value_range_over_peers,
 )
+from dfl_unlearn.reporting.results.measured_trials import figure_rows
+from dfl_unlearn.reporting.results.merged_trials import without_repeated_reference
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.run_summary import describe_curve_test_samples
 from dfl_unlearn.simulation.run_traffic import training_traffic
@@ -30,14 +30,13 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 
 @dataclass(frozen=True, kw_only=True)
 class ScoreCurves:
-    """The peers' test metric during training, and ``final`` values of any outcomes."""
+    """The peers' test metric during training."""
 
     name: str
     fraction: bool
     mean: Series
     worst: Series
     best: Series
-    final: tuple[PeerRange, ...]
     sampled: str = ""  # describes the test subsample used in training, if any
 
 
@@ -59,7 +58,7 @@ class ConsensusCurve:
 
 
 def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
-    """Return the test score of a run and its outcomes; higher is better."""
+    """Return the test score of a run; higher is better."""
     history = _require_history(view.run, "accuracy")
     rounds, values = history.rounds, history.accuracy
     return ScoreCurves(
@@ -68,7 +67,6 @@ def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
         mean=Series("mean over peers", rounds, values.mean(axis=1)),
         worst=Series("worst peer", rounds, values.min(axis=1)),
         best=Series("best peer", rounds, values.max(axis=1)),
-        final=_final_scores(view, history) if view.outcomes else (),
         sampled=describe_curve_test_samples(view.run),
     )
 
@@ -96,6 +94,19 @@ def consensus_distance_curve(view: ResultsView) -> ConsensusCurve:
         distances=distances,
         log_range=log_range,
     )
+
+
+def peer_ranges(view: ResultsView, metric: str, sign: float = 1) -> list[PeerRange]:
+    """Return a metric times ``sign``, for the reference models and each protocol."""
+    ranges = []
+    for row in without_repeated_reference(figure_rows(view, metric)):
+        mean = sign * row.scores.get(metric, math.nan)
+        own = row.trials[0].measurements.get((row.world, metric))
+        values = sign * own.values if own and len(own.values) else np.array([mean])
+        ranges.append(
+            PeerRange(row.method, row.statement, mean, values.min(), values.max())
+        )
+    return ranges
 
 
 def check_same_score(runs: Mapping[str, TrainedRun]) -> None:
@@ -213,26 +224,3 @@ def _require_history(run: TrainedRun, figure: str) -> History:
             "simulate(...), and plot the run before erase() deletes its history"
         )
     return history
-
-
-def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
-    """Return the scores before, after each protocol, and retrained per request."""
-    metric = f"test-{view.run.score}"
-    sign = -1.0 if view.run.score in ("mse", "loss") else 1.0
-    before = value_range_over_peers("before", NO_REQUEST, history.accuracy[-1])
-    ranges = [before] if view.run.history_is_current else []
-    retrained: dict[str, PeerRange] = {}
-    tables = view.measured((metric,))
-    claims = view.guarantees
-    for k, outcome in enumerate(view.outcomes):
-        if tables[k].filter(metric=metric, world="after").rows:
-            values = sign * metric_per_peer(tables[k], metric, "after")
-            ranges.append(value_range_over_peers(view.labels[k], claims[k], values))
-        if outcome.reference is not None and outcome.reference.history:
-            name = f"retrained {view.asked[k]}".rstrip()
-            last = outcome.reference.history.final.accuracy[-1]
-            last = np.delete(last, list(outcome.departed))
-            retrained.setdefault(name, value_range_over_peers(name, NO_REQUEST, last))
-    if all(outcome.protocol_name != "retrain" for outcome in view.outcomes):
-        ranges += retrained.values()
-    return tuple(ranges)

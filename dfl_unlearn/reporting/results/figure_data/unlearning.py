@@ -8,13 +8,14 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
+from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metric_by_round import metric_at_all_peers, metric_by_round
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
-from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.default_attack import (
     CHANCE,
     LOSS_ATTACK,
@@ -24,8 +25,8 @@ from dfl_unlearn.reporting.results.default_attack import (
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     evenly_spaced_indices,
-    values_by_peer,
 )
+from dfl_unlearn.reporting.results.measured_trials import figure_rows
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import hops_from_nearest
@@ -80,7 +81,7 @@ def unlearning_panels(
         metric, panels = _default_panels(view)
     else:
         validate.of_type(str, why="e.g. 'test-accuracy'", metric=metric)
-        panels = _panels(view, metric, view.measured((metric,)))
+        panels = _panels(view, metric)
         # Precomputed tables may lack it; this also says why a metric does not apply.
         panels = panels or _panels(
             view, metric, evaluate_outcomes(view.outcomes, [metric])
@@ -108,13 +109,13 @@ def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     names.append(LOSS_ATTACK if LOSS_ATTACK in attacks else REFERENCE_ATTACK)
     names += ["parameter-distance", f"test-{score}"]  # edges have no forget set
     for name in filter(metrics.is_built_in, names):
-        tables = view.measured((name,))
-        lacking = view.given is not None and not _panels(view, name, tables)
-        if lacking and name != "contains":  # generating answers is slow
-            tables = tuple(evaluate_outcomes(view.outcomes, (), optional=[name]))
-        panels = _panels(view, name, tables)
+        panels = _panels(view, name)
+        is_slow = name == "contains"  # it generates answers
+        if not panels and view.given is not None and not is_slow:
+            tables = evaluate_outcomes(view.outcomes, (), optional=[name])
+            panels = _panels(view, name, tables)
         is_share = name in ("contains", "forget-accuracy")
-        if panels and not (is_share and _retraining_looks_alike(tables, name)):
+        if panels and not (is_share and _retraining_looks_alike(panels)):
             return name, panels
     raise MissingInputError(
         "unlearning: needs forgotten samples, test samples or a retrained reference, "
@@ -129,50 +130,56 @@ def chance_of_attack(
     if metric not in (LOSS_ATTACK, REFERENCE_ATTACK):
         return []
     margin = metrics.get(metrics.built_in_name(CHANCE))
-    retrained = {
+    ranges = [
+        (panel.mean, float(margin(EvaluationView.of(panel.outcome))))
+        for panel in _retrained(panels).values()
+    ]
+    return [pair for pair in ranges if np.isfinite(pair).all()]
+
+
+def _retraining_looks_alike(panels: Sequence[PeerPanel]) -> bool:
+    """Return whether there are retrained models, and they change no peer visibly."""
+    before = {p.outcome.request: p.values for p in panels if p.world == "before"}
+    changes = [
+        np.abs(before[request] - panel.values)[list(panel.measured)].max()
+        for request, panel in _retrained(panels).items()
+    ]
+    return len(changes) == len(before) and all(x < _VISIBLE for x in changes)
+
+
+def _retrained(panels: Sequence[PeerPanel]) -> dict[ResolvedRequest, PeerPanel]:
+    """Return the panel of the retrained models, by request."""
+    return {
         panel.outcome.request: panel
         for panel in panels
         if panel.world == "reference"
         or (panel.world == "after" and _equals_reference(panel.outcome))
     }
-    ranges = [
-        (panel.mean, float(margin(EvaluationView.of(panel.outcome))))
-        for panel in retrained.values()
-    ]
-    return [pair for pair in ranges if np.isfinite(pair).all()]
-
-
-def _retraining_looks_alike(tables: Sequence[ResultsTable], metric: str) -> bool:
-    for table in tables:
-        before = values_by_peer(table, metric, "before")
-        retrained = values_by_peer(table, metric, "reference")
-        changes = [abs(before[peer] - retrained[peer]) for peer in retrained]
-        if max(changes, default=1.0) >= _VISIBLE:
-            return False
-    return True
 
 
 def _panels(
-    view: ResultsView, metric: str, tables: Sequence[ResultsTable]
+    view: ResultsView, metric: str, tables: Sequence[ResultsTable] | None = None
 ) -> list[PeerPanel]:
     """Return the panels, request by request; none if an outcome lacks the metric."""
-    wanted: list[tuple[str, int, World]] = []
-    for request in dict.fromkeys(outcome.request for outcome in view.outcomes):
-        group = [k for k, each in enumerate(view.outcomes) if each.request == request]
-        first, asked = group[0], view.asked[group[0]]
-        wanted.append((f"{REFERENCES['before']} {asked}", first, "before"))
-        wanted += [(view.labels[k], k, "after") for k in group]
-        if not any(_equals_reference(view.outcomes[k]) for k in group):
-            wanted.append((f"{REFERENCES['reference']} {asked}", first, "reference"))
+    requests = [outcome.request for outcome in view.outcomes]
+    repeated = {one.request for one in view.outcomes if _equals_reference(one)}
     panels = []
-    for name, k, world in wanted:
-        if by_peer := values_by_peer(tables[k], metric, world):
-            values = np.array([by_peer.get(i, np.nan) for i in range(view.topology.n)])
-            outcome = view.outcomes[k]
-            panels.append(PeerPanel(name.rstrip(), outcome, world, values, [*by_peer]))
-        elif world == "after":
-            return []
-    return panels
+    for row in figure_rows(view, metric, tables):
+        outcome = row.trials[0].outcome
+        own = row.trials[0].measurements.get((row.world, metric))
+        if outcome is None or own is None or not own.positions:
+            if row.world == "after":
+                return []
+        elif row.world != "reference" or outcome.request not in repeated:
+            values = np.full(view.topology.n, np.nan)
+            values[own.positions] = own.values
+            panels.append(
+                PeerPanel(row.method, outcome, row.world, values, own.positions)
+            )
+    return sorted(
+        panels,
+        key=lambda x: (requests.index(x.outcome.request), x.world == "reference"),
+    )
 
 
 def _equals_reference(outcome: Outcome) -> bool:
