@@ -8,7 +8,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from dfl_unlearn.reporting.plots._style import BLUE, GREY, INK, SKY, STYLE
+from dfl_unlearn.reporting.plots._style import STYLE
+from dfl_unlearn.reporting.scales.colours import BLUE, GREY, INK, SKY
 
 STATUS = {
     "exact": {"facecolor": INK, "edgecolor": INK},

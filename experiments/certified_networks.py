@@ -287,14 +287,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import (
-        CURVES,
-        GREY,
-        INK,
-        SHAPES,
-        STYLE,
-        percent_axis,
-    )
+    from dfl_unlearn.reporting.plots._style import SHAPES, STYLE, percent_axis
+    from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 
     curves = {
         "linearized": "linearized network",

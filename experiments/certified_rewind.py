@@ -416,15 +416,8 @@ def draw(settings: Settings, table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import (
-        CURVES,
-        GREY,
-        INK,
-        STYLE,
-        WIDTH,
-        log_axis,
-        percent_axis,
-    )
+    from dfl_unlearn.reporting.plots._style import STYLE, WIDTH, log_axis, percent_axis
+    from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 
     faces = {"certified": None, "exact": INK}  # None: the case's own colour
     with rc_context(STYLE):

@@ -136,7 +136,8 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import CURVES, STYLE, log_axis
+    from dfl_unlearn.reporting.plots._style import STYLE, log_axis
+    from dfl_unlearn.reporting.scales.colours import CURVES
 
     with rc_context(STYLE):
         figure = Figure(figsize=(8.4, 3.6), layout="constrained", dpi=150)

@@ -47,16 +47,10 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.reporting.plots._style import (
-    CURVES,
-    GREY,
-    INFLUENCE,
-    STYLE,
-    WIDTH,
-    log_axis,
-    percent,
-)
+from dfl_unlearn.reporting.plots._style import STYLE, WIDTH, log_axis
 from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INFLUENCE
+from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

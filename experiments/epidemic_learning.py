@@ -113,7 +113,8 @@ def draw(wide: pd.DataFrame, settings: Settings, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import CURVES, STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
+    from dfl_unlearn.reporting.scales.colours import CURVES
 
     sparse = wide.drop(columns="complete")  # equal communication cost
     panels = {

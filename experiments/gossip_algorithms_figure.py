@@ -25,7 +25,8 @@ def draw(table: pd.DataFrame, stem: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import GREY, STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
+    from dfl_unlearn.reporting.scales.colours import GREY
 
     table = table.assign(
         bytes_share=table.newton_megabytes / table.retrain_megabytes,
@@ -55,7 +56,8 @@ def draw(table: pd.DataFrame, stem: Path) -> None:
 
 
 def _panel(axes: "Axes", table: pd.DataFrame, column: str, rows: list[str]) -> None:
-    from dfl_unlearn.reporting.plots._style import CURVES, GREY, SHAPES
+    from dfl_unlearn.reporting.plots._style import SHAPES
+    from dfl_unlearn.reporting.scales.colours import CURVES, GREY
 
     edge = 2 * table.seconds.max()  # where fronts that never arrived are drawn
     for i, (network, part) in enumerate(table.groupby("network", sort=False)):

@@ -48,9 +48,10 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.reporting.plots._style import INFLUENCE, STYLE
+from dfl_unlearn.reporting.plots._style import STYLE
 from dfl_unlearn.reporting.plots.influence_animation import animate
 from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.scales.colours import INFLUENCE
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace

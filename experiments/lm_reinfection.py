@@ -181,8 +181,9 @@ def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator
 
-    from dfl_unlearn.reporting.plots._style import CURVES, INK, percent_axis
+    from dfl_unlearn.reporting.plots._style import percent_axis
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
+    from dfl_unlearn.reporting.scales.colours import CURVES, INK
 
     cases = list(table[["topology", "keep"]].drop_duplicates().itertuples(index=False))
 

@@ -210,8 +210,8 @@ def ring_rows(settings: Settings, share: float, seed: int) -> Iterator[dict[str,
 
 def draw(table: pd.DataFrame, path: Path) -> None:
     """Plot utility on plain and polite prompts, with one dot per seed."""
-    from dfl_unlearn.reporting.plots._style import BLUE, INK, ORANGE
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
+    from dfl_unlearn.reporting.scales.colours import BLUE, INK, ORANGE
 
     def fill(figure: Any) -> None:
         figure.set_size_inches(5.6, 3.0)

@@ -13,14 +13,9 @@ from method_comparison import CONTROLS, Comparison, Row, cannot_rank
 
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import (
-    GREY,
-    INK,
-    ORANGE,
-    PALE,
     WIDTH,
     escape_label,
     log_axis,
-    percent,
     separate_labels,
 )
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
@@ -29,6 +24,8 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
+from dfl_unlearn.reporting.scales.colours import GREY, INK, ORANGE, PALE
+from dfl_unlearn.reporting.scales.ticks import percent
 
 DUAL = " + dual"
 """Suffix of a method's DualOptim variant; the base method is in the table too."""

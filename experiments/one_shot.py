@@ -225,7 +225,8 @@ def draw(curve: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import CURVES, STYLE, log_axis
+    from dfl_unlearn.reporting.plots._style import STYLE, log_axis
+    from dfl_unlearn.reporting.scales.colours import CURVES
 
     with rc_context(STYLE):
         figure = Figure(figsize=(5.6, 3.6), layout="constrained", dpi=150)

@@ -161,7 +161,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
 
-    from dfl_unlearn.reporting.plots._style import CURVES, SHAPES, STYLE
+    from dfl_unlearn.reporting.plots._style import SHAPES, STYLE
+    from dfl_unlearn.reporting.scales.colours import CURVES
 
     with rc_context(STYLE):
         figure = Figure(figsize=(6.4, 3.8), layout="constrained", dpi=150)

@@ -40,8 +40,9 @@ from dfl_unlearn.engine.failures.plan import (
 )
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip, Rule
-from dfl_unlearn.reporting.plots._style import BLUE, CURVES, INK, RED, SHAPES
+from dfl_unlearn.reporting.plots._style import SHAPES
 from dfl_unlearn.reporting.plots.paper.figure import filled
+from dfl_unlearn.reporting.scales.colours import BLUE, CURVES, INK, RED
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune

@@ -170,7 +170,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     import matplotlib
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import CURVES, INK, STYLE, WIDTH
+    from dfl_unlearn.reporting.plots._style import STYLE, WIDTH
+    from dfl_unlearn.reporting.scales.colours import CURVES, INK
 
     labels = {
         "retained": "knows the retain set",

@@ -148,7 +148,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import CURVES, SHAPES, STYLE, WIDTH
+    from dfl_unlearn.reporting.plots._style import SHAPES, STYLE, WIDTH
+    from dfl_unlearn.reporting.scales.colours import CURVES
 
     names = list(dict.fromkeys(table.protocol))
     with rc_context(STYLE):

@@ -412,8 +412,8 @@ def one_each(seed: int) -> list[VisualQA]:
 
 def draw(heard: dict[str, list[str]], gone: str, path: Path) -> None:
     """Draw a new image of every creature, with each model's answer."""
-    from dfl_unlearn.reporting.plots._style import INK, RED
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
+    from dfl_unlearn.reporting.scales.colours import INK, RED
 
     def fill(figure: Any) -> None:
         figure.set_size_inches(10.0, 1.6 + 0.24 * len(heard))

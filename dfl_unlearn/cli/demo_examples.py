@@ -22,13 +22,11 @@ class ExampleTexts(NamedTuple):
 def for_report(examples: Callable[[], ExampleTexts]) -> "Iterator[Example]":
     """Yield the examples, waiting for them only when the report needs them."""
     from dfl_unlearn._core import html as h
-    from dfl_unlearn.reporting.html.runs.headline_and_comparison import RenderedExample
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
 
     title = h.tag("h1", "A backdoor spreads, and unlearning removes it")
-    yield RenderedExample(
-        h.join(title, h.tag("p", demo_story.INTRODUCTION)), opens=True
-    )
-    yield RenderedExample(h.Html(examples().sections))
+    yield Example(h.join(title, h.tag("p", demo_story.INTRODUCTION)), opens=True)
+    yield Example(h.Html(examples().sections))
 
 
 def run_examples() -> ExampleTexts:

@@ -90,13 +90,16 @@ class TensorBoard:
     ) -> None:
         """Log an outcome's metrics from ``evaluate``, replacing any with this label.
 
-        Network-level metrics, and means over peers of the others, are written to
+        The values of the whole network, mostly means over the peers, are written to
         ``forgetting/<label>/before``, ``after`` and ``reference``. Each is a separate
         TensorBoard run, so that the values of a metric share a chart. ``after`` also
         holds the certificate's epsilon and text. For labels see ``ResultsView.labels``.
         """
         for world in WORLDS:
-            scalars = _network_or_peer_mean_metrics(table, world)
+            scalars = {
+                "/".join(filter(None, (row["metric"], row["set"]))): row["value"]
+                for row in table.filter(world=world, peer=NETWORK).rows
+            }
             texts = {}
             if world == "after":
                 epsilon = None if certificate is None else certificate.epsilon
@@ -147,21 +150,6 @@ def _write_scalars(writer: Any, scalars: dict[str, Any], step: int) -> None:
     for name, value in scalars.items():
         writer.add_scalar(name, float(value), step)
     writer.flush()
-
-
-def _network_or_peer_mean_metrics(table: ResultsTable, world: str) -> dict[str, Any]:
-    """Return one value per metric and set: the network's, else the mean over peers."""
-    network: dict[str, float] = {}
-    peers: dict[str, list[float]] = {}
-    for row in table.rows:
-        if row["world"] != world:
-            continue
-        name = "/".join(filter(None, (row["metric"], row["set"])))
-        if row["peer"] == NETWORK:
-            network[name] = row["value"]
-        else:
-            peers.setdefault(name, []).append(row["value"])
-    return {name: np.mean(values) for name, values in peers.items()} | network
 
 
 def _safe_directory_name(label: str) -> str:

@@ -195,7 +195,8 @@ def draw(table: pd.DataFrame, reported: Reported, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.plots._style import BLUE, GREY, PALE, RED, STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
+    from dfl_unlearn.reporting.scales.colours import BLUE, GREY, PALE, RED
 
     walks, table = curves(table), headline(table)
     methods = list(dict.fromkeys(table.method))[::-1]

@@ -40,7 +40,8 @@ def draw(table: pd.DataFrame, measured: pd.DataFrame, path: Path) -> None:
 
 def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
     """Draw the error of one step against the distance of the two minimizers."""
-    from dfl_unlearn.reporting.plots._style import BLUE, GREY, ORANGE, RED, log_axis
+    from dfl_unlearn.reporting.plots._style import log_axis
+    from dfl_unlearn.reporting.scales.colours import BLUE, GREY, ORANGE, RED
 
     colours = {"diagonal": RED, "full Hessian": ORANGE, "exact": BLUE}
     markers = dict(zip(dict.fromkeys(measured.problem), "os^Dv", strict=False))
@@ -83,15 +84,8 @@ def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
 
 def draw_left(table: pd.DataFrame, axes: Any) -> None:
     """Draw every method's distance to the retrained models, by kind of request."""
-    from dfl_unlearn.reporting.plots._style import (
-        BLUE,
-        GREEN,
-        INK,
-        ORANGE,
-        PINK,
-        RED,
-        log_axis,
-    )
+    from dfl_unlearn.reporting.plots._style import log_axis
+    from dfl_unlearn.reporting.scales.colours import BLUE, GREEN, INK, ORANGE, PINK, RED
 
     colours = dict(zip(SHOWN, (INK, RED, ORANGE, GREEN, BLUE, PINK), strict=True))
     keys = ["model", "request"]
@@ -119,7 +113,8 @@ def draw_left(table: pd.DataFrame, axes: Any) -> None:
 
 def draw_noise(table: pd.DataFrame, axes: Any) -> None:
     """Plot the accuracy of certified releases against the public bound."""
-    from dfl_unlearn.reporting.plots._style import CURVES, GREY, log_axis, percent_axis
+    from dfl_unlearn.reporting.plots._style import log_axis, percent_axis
+    from dfl_unlearn.reporting.scales.colours import CURVES, GREY
 
     rows = table[table.method.str.startswith("certified, cap")]
     rows = rows[(rows.request == "samples") & rows.accuracy.notna()]

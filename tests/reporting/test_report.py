@@ -13,6 +13,10 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
 from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
 from dfl_unlearn.reporting.html.run import run_page
+from dfl_unlearn.reporting.html.runs.headline_and_comparison import (
+    Example,
+    other_run_section,
+)
 from dfl_unlearn.reporting.report import report_page, write_report
 from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -131,7 +135,9 @@ def test_a_protocols_note_stands_under_the_comparison():
 
 def test_a_further_example_has_its_code_comparison_and_certificate():
     other = ResultsView.of(made_outcome(made_run(n=4)))
-    also = [("On <images>", "Five lines.", "a = 1 < 2", other)]
+    also = [
+        Example(other_run_section("On <images>", "Five lines.", "a = 1 < 2", other))
+    ]
     page = Page(run_page(ResultsView.of(made_run(n=3)), also=also))
     assert page.headings[-1] == "On <images>"
     _, _, section = page.text.split("On <images>")  # in the contents too

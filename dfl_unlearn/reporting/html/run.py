@@ -8,7 +8,6 @@ from dfl_unlearn.reporting.html.document import document, read_asset
 from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.runs import (
     certificates,
-    correction_dilution,
     headline_and_comparison,
     influence_of_selected_peer,
     pairwise_privacy,
@@ -28,9 +27,9 @@ def run_page(
 ) -> str:
     """Return the HTML report of a run; equal runs give equal reports.
 
-    Empty sections are omitted. Each additional run in ``also`` gets a short section.
+    Empty sections are omitted. ``also`` holds further ones.
     """
-    examples = list(map(headline_and_comparison.rendered, also))
+    examples = list(also)
     opening = h.join(*(one.html for one in examples if one.opens))
     sections = (
         headline_and_comparison.result_header(view, opening),
@@ -41,7 +40,7 @@ def run_page(
         influence_of_selected_peer.influence_section(view),
         training.training_section(view),
         recovery_section(recovery_of_outcomes(view)),
-        correction_dilution.dilution_section(view),
+        unlearning.dilution_section(view),
         certificates.peer_privacy_section(view),
         pairwise_privacy.pairwise_privacy_section(view),
         certificates.audit_section(view),

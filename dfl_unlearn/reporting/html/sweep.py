@@ -24,10 +24,6 @@ from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.result_table import result_table
 from dfl_unlearn.reporting.html.sweeps.cases import cases_section, truncate_message
 from dfl_unlearn.reporting.html.sweeps.explorer import explorer_chart
-from dfl_unlearn.reporting.html.sweeps.gap_and_cost import gap_and_cost_chart
-from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
-    spread_vs_spectral_gap_chart,
-)
 from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import (
     privacy_utility_chart,
 )
@@ -40,18 +36,13 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
 from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
-    spectral_gap_panels,
-)
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
-from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, shown, without_ids
+from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, without_ids
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
-_MOST_VALUES = 40  # listed per axis
 _LIMITS = (
     "selection bias: choosing a setting by its test accuracy uses the test data, so "
     "the accuracy of the chosen setting is overestimated",
@@ -67,25 +58,19 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     ``folder`` is where the report will be stored; cases below it are linked.
     """
     sweep = SweepLines(view)
-    panels, networks = utility_vs_epsilon_panels(sweep), spectral_gap_panels(sweep)
-    panels = panels if epsilon_was_swept(sweep, panels) else ()
+    panels = utility_vs_epsilon_panels(sweep)
+    privacy = privacy_utility_chart(sweep, panels * epsilon_was_swept(sweep, panels))
     table = BenchmarkTable.of(view)
-    figures = (
-        privacy_utility_chart(sweep, panels),
-        spread_vs_spectral_gap_chart(networks),
-        gap_and_cost_chart(table),
-    )
-    drawn, explorer = [chart(one) for one in figures if one], explorer_chart(sweep)
+    figures = [chart(one) for one in (privacy, explorer_chart(sweep)) if one]
     observers = different_observers_warning(sweep)
     body = h.join(
         _header(sweep, table),
         h.tag("p", f"{PRIVACY} {observers}", class_="soft small")
-        if figures[0] or observers
+        if privacy or observers
         else Html(),
-        h.section("Figures", *drawn) if drawn else Html(),
+        h.section("Figures", *figures) if figures else Html(),
         recovery_section(recovery_of_sweep(table)),
-        h.section("Explore", chart(explorer)) if explorer else Html(),
-        _configuration_section(sweep),
+        _configuration_section(view),
         cases_section(sweep, folder),
         _limitations_section(sweep),
         footer(),
@@ -120,41 +105,18 @@ def _header(sweep: SweepLines, table: BenchmarkTable) -> Html:
     )
 
 
-def _configuration_section(sweep: SweepLines) -> Html:
+def _configuration_section(view: SweepView) -> Html:
     parts: list[Html] = []
-    plans = sweep.view.plans
-    for name, plan in zip(
-        number_repeated_names([p["name"] for p in plans]), plans, strict=True
-    ):
-        facts: list[tuple[str, object]] = [
-            ("Varied", _axes_list(sweep, plan["axes"])),
-            ("Seeds", ", ".join(map(str, plan["seeds"]))),
-        ]
-        if len(plans) > 1:
+    names = number_repeated_names([plan["name"] for plan in view.plans])
+    for name, plan in zip(names, view.plans, strict=True):
+        facts = {
+            "Varied": "; ".join(plan["axes"]) or "nothing",
+            "Seeds": ", ".join(map(str, plan["seeds"])),
+        }
+        if len(names) > 1:
             parts.append(h.tag("h3", name))
-        parts += [h.description_list(facts), _reproduction_block(plan)]
+        parts += [h.description_list(facts.items()), _reproduction_block(plan)]
     return h.section("Configuration", *parts)
-
-
-def _axes_list(sweep: SweepLines, axes: Mapping[str, Any]) -> Html:
-    """List the axes with their values and their keys in the configuration file."""
-    return h.bullet_list(
-        h.join(
-            f"{sweep.axis_name(axis)}: {_format_axis_values(values)} ",
-            h.tag("code", axis.replace(",", ", "), class_="gloss"),
-        )
-        for axis, values in axes.items()
-    )
-
-
-def _format_axis_values(values: Any) -> str:
-    """Format an axis's values or range."""
-    if isinstance(values, Mapping):
-        scale = " on a logarithmic scale" if values.get("log") else ""
-        return f"from {values['low']} to {values['high']}{scale}"
-    texts = [axis_value_text(shown(value)) for value in values]
-    more = len(texts) - _MOST_VALUES
-    return "; ".join(texts[:_MOST_VALUES]) + (f"; and {more} more" if more > 0 else "")
 
 
 def _reproduction_block(plan: Mapping[str, Any]) -> Html:

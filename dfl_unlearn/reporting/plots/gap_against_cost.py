@@ -146,7 +146,7 @@ def _frame_rows(panels: Sequence[CostPanel]) -> Rows:
             "retrain": [(1.0, panel.retrained, panel.retraining)],
         }
         for name, line in {**references, **panel.lines}.items():
-            for cost, value, claim, *_ in line:
+            for cost, value, claim in line:
                 yield {
                     "setting": panel.title,
                     "method": name,

@@ -42,7 +42,6 @@ from dfl_unlearn.reporting.plots.topology import NOT_JOINED, SHARE, set_influenc
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
 from dfl_unlearn.reporting.results.figure_data.influence import (
     SCHEDULE_NOTE,
-    InfluenceView,
     arrival_rounds,
     arrival_rows,
     influence_by_peer_and_round,
@@ -56,7 +55,10 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     whole_peer_note,
 )
 from dfl_unlearn.reporting.results.figure_data.unlearning import unlearning_panels
-from dfl_unlearn.reporting.results.figure_data.user_selection import chosen_peer
+from dfl_unlearn.reporting.results.figure_data.user_selection import (
+    InfluenceView,
+    chosen_peer,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import (
     BLUE,

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Sequence
 from itertools import product
-from typing import Any
 
 from matplotlib.figure import Figure
 
@@ -29,6 +28,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     comparison_tables,
 )
+from dfl_unlearn.reporting.results.row_frames import rows_to_frame
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.unlearning.cost import COST_COLUMNS, TIME
@@ -86,7 +86,7 @@ def comparison(
             Section(f"Forgetting {table.what}", rows, columns, retrained, own)
         )
     draw_tables(figure, sections, caption)
-    keep_rows(figure, lambda: (_frame_row(t, row) for t in tables for row in t.rows))
+    keep_rows(figure, lambda: _rows_of_run(tables))
 
 
 def sweep_comparison(
@@ -163,18 +163,9 @@ def _slower_than_retraining(rows: Sequence[Row]) -> str:
     return names and f"Slower than retraining in simulated time: {names}."
 
 
-def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
-    certificate = row.certificate
-    return {
-        "forgotten": table.what,
-        "name": row.method,
-        **{
-            column.metric: row.scores.get(column.metric)
-            for column in table.printed_columns
-        },
-        **{name: row.scores.get(name) for name in COST_COLUMNS},
-        "claim": row.statement,
-        "epsilon": certificate.epsilon if certificate else None,
-        "delta": certificate.delta if certificate else None,
-        "scope": certificate.scope if certificate else None,
-    }
+def _rows_of_run(tables: Sequence[ComparisonTable]) -> Rows:
+    for table in tables:
+        metrics = [column.metric for column in table.printed_columns]
+        frame = rows_to_frame(table.rows, metrics, pooled=False)
+        for row in frame.to_dict("records"):
+            yield {"forgotten": table.what, "name": row["method"], **row}

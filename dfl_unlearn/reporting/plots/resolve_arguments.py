@@ -21,17 +21,18 @@ from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.requests import draw_requests, draw_steps
 from dfl_unlearn.reporting.plots.spent_epsilon import draw_epsilon
+from dfl_unlearn.reporting.plots.sweeps import default_sweep_plot, sweep_plot_by_name
 from dfl_unlearn.reporting.plots.topology import draw_topologies
 from dfl_unlearn.reporting.plots.training import (
     draw_accuracy_of_runs,
     draw_accuracy_vs_bytes,
 )
-from dfl_unlearn.reporting.results.figure_data.influence import InfluenceView
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.requests import stream_curves
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.figure_data.user_selection import (
+    InfluenceView,
     TraceView,
     measuring_view,
     view_with_protocols,
@@ -78,9 +79,8 @@ _OF_SEVERAL_RUNS = {
 
 def as_view(source: Any) -> ResultsView | SweepView | AppView:
     """Return the view of a run, outcomes, comparison, sweep, Flower app or folder."""
-    flower = sys.modules.get(
-        "dfl_unlearn.flower.run_app_on_peers"
-    )  # avoid importing Flower
+    # Looking it up avoids importing Flower.
+    flower = sys.modules.get("dfl_unlearn.flower.run_app_on_peers")
     if flower is not None and isinstance(source, flower.AppNetwork):
         return AppView.of(source)
     if isinstance(sweep := getattr(source, "view", None), SweepView):
@@ -110,9 +110,9 @@ def as_influence_view(
     positions: Positions | None,
     mode: InfluenceMode | None,
     protocols: Sequence[str] | None = None,
-) -> ResultsView | SweepView | AppView | TraceView:
+) -> InfluenceView | SweepView:
     """Return the view of any source, with the selections that apply to it."""
-    view: ResultsView | SweepView | AppView | TraceView
+    view: InfluenceView | SweepView
     refuse_request_as_peer(peer)
     if not isinstance(source, InfluenceTrace):
         view = as_view(source)
@@ -127,7 +127,7 @@ def as_influence_view(
             "influence(run, peer), or plot the run with peer= and mode="
         )
     else:
-        view = TraceView(source, source.topology)
+        view = TraceView(trace=source, topology=source.topology)
     if isinstance(view, SweepView):
         remedy = "plot the folder of one of its cases"
         refuse("for a sweep", remedy, peer=peer, positions=positions, mode=mode)
@@ -226,11 +226,6 @@ def resolve_drawing_function(
     view = as_influence_view(source, peer, positions, mode, protocols)
     entry: Callable[..., None]
     if isinstance(view, SweepView):
-        from dfl_unlearn.reporting.plots.sweeps import (
-            default_sweep_plot,
-            sweep_plot_by_name,
-        )
-
         name = name or default_sweep_plot(view)
         entry = sweep_plot_by_name(view, name)
         if protocols is not None:
@@ -247,7 +242,7 @@ def resolve_drawing_function(
             )
     else:
         name = name or APP_PLOTS[0]
-        if isinstance(view, TraceView) and name in plots and name not in APP_PLOTS:
+        if not isinstance(view, AppView) and name in plots and name not in APP_PLOTS:
             raise InvalidArgumentError(
                 f"name: must be one of {', '.join(APP_PLOTS)} for a trace, got "
                 f"{validate.safe_repr(name)}; plot the run instead, with peer="
@@ -311,11 +306,9 @@ def _as_labelled_runs(source: Any) -> dict[str, TrainedRun] | None:
     if not all(isinstance(one, TrainedRun | str | Path) for one in given):
         return None
     runs = [one if isinstance(one, TrainedRun) else load_run(one) for one in given]
-    return (
-        dict(zip(map(str, source), runs, strict=True))
-        if named
-        else label_by_trainer(runs)
-    )
+    if named:
+        return dict(zip(map(str, source), runs, strict=True))
+    return label_by_trainer(runs)
 
 
 def _check_options(

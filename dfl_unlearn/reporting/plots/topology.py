@@ -37,12 +37,12 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.influence import (
-    InfluenceView,
     influence_fraction_rows,
     influence_scale_floor,
     network_note,
     whole_peer_note,
 )
+from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
 from dfl_unlearn.reporting.scales.colours import (
     GREY,
     INFLUENCE,
@@ -326,10 +326,8 @@ def set_influence_ticks(
     """Tick powers of ten, and 1/N if ``uniform``, on a colour bar's x or y axis."""
     apart = 0.45
     if which == "x":
-        decades, inches = (
-            -np.log10(influence_scale_floor(n)),
-            axes.bbox.width / axes.figure.dpi,
-        )
+        decades = -np.log10(influence_scale_floor(n))
+        inches = axes.bbox.width / axes.figure.dpi
         apart = decades * scale_length_to_font(0.72) / inches
     ticks = influence_ticks(n, apart if uniform else None)
     axis = axes.xaxis if which == "x" else axes.yaxis

@@ -8,7 +8,7 @@ import io
 import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,14 +22,10 @@ from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.html import Number
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.roster import Position
-from dfl_unlearn.errors import (
-    AppError,
-    InputFileError,
-    InvalidArgumentError,
-    StoreCorruptError,
-)
+from dfl_unlearn.errors import AppError, InputFileError, StoreCorruptError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.results.figure_data.user_selection import TraceView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import open_or_create_run_folder
 from dfl_unlearn.simulation.folder.topology_and_history import (
@@ -37,8 +33,6 @@ from dfl_unlearn.simulation.folder.topology_and_history import (
     topology_entry,
     write_topology,
 )
-from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 if TYPE_CHECKING:
@@ -65,7 +59,7 @@ class HopInfluence:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class AppView:
+class AppView(TraceView):
     """Results of a decentralized Flower app run, for ``write_report`` and ``plot``.
 
     Attributes:
@@ -89,10 +83,8 @@ class AppView:
     """
 
     name: str
-    topology: Topology
     seed: int
     config: Mapping[str, str] = field(repr=False)
-    trace: InfluenceTrace
     metrics: Mapping[Key, Floats] = field(repr=False)
     notes: tuple[str, ...]
     models: Mapping[str, Mapping[str, NDArray[Any]]] = field(repr=False)
@@ -199,11 +191,6 @@ class AppView:
         return folder.root
 
     @property
-    def source_peer(self) -> int:
-        """The peer whose influence is shown."""
-        return self.trace.source
-
-    @property
     def measured(self) -> bool:
         """Whether the app was retrained without the source peer's data."""
         return self.trace.mode == "leave_out"
@@ -214,25 +201,6 @@ class AppView:
         name, rounds = self.topology.name or "custom topology", len(self.trace.rounds)
         where = "and a server" if self.topology.server else f"without a server ({name})"
         return f"{self.topology.n} peers {where}, {rounds} round{'s' * (rounds != 1)}"
-
-    def called(self, peer: int) -> str:
-        """Return a peer's display name."""
-        return format_peer(self.topology.labels, peer)
-
-    def influence(self) -> InfluenceTrace:
-        """Return the influence of the source peer's data in each round."""
-        return self.trace
-
-    def focused(self, peer: int | str | None, positions: Positions | None) -> "AppView":
-        """Return the view with these positions; ``peer`` must be its source."""
-        if peer is not None and self.topology.member(peer) != self.source_peer:
-            raise InvalidArgumentError(
-                f"peer: must be {self.source_peer}, whose influence was stored, got "
-                f"{validate.safe_repr(peer)}; use AppView.of(network, forget_peer=...)"
-            )
-        if positions is None:
-            return self
-        return replace(self, topology=self.topology.with_positions(positions))
 
     def names(self, phase: str) -> list[str]:
         """Return the names of a phase's metrics that describe a model."""

@@ -72,7 +72,7 @@ def measured_trials(
         against_twin = network_scores(tables[k], controls.AGAINST_TWIN)["after"]
         is_poisoned = forgets_poison(view.run.data, request)
         yield replace(
-            _trial(name, outcome, tables[k], metrics),
+            outcome_trial(name, outcome, tables[k], metrics),
             kind="poisoned" if is_poisoned else request.kind,
             named=view.shown_metrics,
             facts=request_facts(outcome),
@@ -99,7 +99,7 @@ def figure_rows(
     own = zip(
         view.labels, view.outcomes, tables or view.measured((metric,)), strict=True
     )
-    trials = (replace(_trial(*one, [metric]), named=[metric]) for one in own)
+    trials = (replace(outcome_trial(*one, [metric]), named=[metric]) for one in own)
     return [
         row
         if row.world == "after"
@@ -109,9 +109,10 @@ def figure_rows(
     ]
 
 
-def _trial(
+def outcome_trial(
     name: str, outcome: Outcome, table: ResultsTable, metrics: Container[str]
 ) -> Trial:
+    """Return an outcome's trial with some metrics of its table, but without notes."""
     return Trial(
         method=name,
         seed=outcome.run.config.public_seed,

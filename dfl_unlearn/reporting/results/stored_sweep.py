@@ -1,7 +1,7 @@
 """What the folders of a sweep hold: plans, cases, attempts and metric rows."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,7 +12,7 @@ from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     read_attempts,
     with_algorithms_apart,
 )
-from dfl_unlearn.reporting.results.sweep_metrics_reader import CaseRows, read_rows
+from dfl_unlearn.reporting.results.sweep_metrics_reader import read_rows
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -28,7 +28,6 @@ class StoredSweep:
     seeds: tuple[int, ...]
     cases: tuple[Case, ...]
     plans: tuple[Mapping[str, Any], ...]
-    ahead: Mapping[str, CaseRows] = field(default_factory=dict, repr=False)
 
     @property
     def plan(self) -> Mapping[str, Any]:
@@ -38,14 +37,11 @@ class StoredSweep:
     @cached_property
     def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:
         """The executed requests and their certificates, for each complete case."""
-        known = {name: rows.attempts for name, rows in self.ahead.items()}
         done = [case for case in self.cases if case.status == "done"]
-        return with_algorithms_apart(
-            {c.name: known.get(c.name) or read_attempts(c) for c in done}
-        )
+        return with_algorithms_apart({case.name: read_attempts(case) for case in done})
 
     @cached_property
     def metric_rows(self) -> "pd.DataFrame":
         """All metric rows, with categorical string columns."""
         done = [case for case in self.cases if case.status == "done"]
-        return read_rows(((c, self.attempts[c.name]) for c in done), self.ahead)
+        return read_rows((case, self.attempts[case.name]) for case in done)

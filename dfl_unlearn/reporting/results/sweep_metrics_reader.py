@@ -7,7 +7,6 @@ converted to mappings only for a ``ResultsTable``.
 import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,40 +50,9 @@ _OPTIONAL = (NAME, INFLUENCE_MODE)
 _BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
 
 
-@dataclass(frozen=True, eq=False)
-class CaseRows:
-    """The metric rows of one case, and the attempts that produced them."""
-
-    attempts: tuple[Attempt, ...]
-    table: "pa.Table"
-
-    @classmethod
-    def read(cls, case: Case, attempts: Sequence[Attempt]) -> "CaseRows":
-        """Read and check the rows of a complete case."""
-        import pyarrow as pa
-
-        place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
-        with reraise_as_corruption(place):
-            rows = _metric_rows(place)
-            columns = {c: _required_column(rows, c) for c in COLUMNS if c != "value"}
-            columns["value"] = pa.array(_values_with_infinities(rows))
-            columns["seed"] = pa.repeat(case.seed, len(rows))
-            columns["case"] = pa.repeat(case.name, len(rows))
-            columns[NAME] = rows[NAME].combine_chunks().fill_null("")
-            columns[INFLUENCE_MODE] = _influence_modes(rows)
-            if any(attempt.name != attempt.label for attempt in attempts):
-                columns["protocol"] = pa.array(_names(rows, attempts), pa.string())
-            if not (worlds := set(columns["world"].unique().to_pylist())) <= {*WORLDS}:
-                raise ValueError(f"the worlds {sorted(worlds)}")
-        return cls(tuple(attempts), _compact(columns))
-
-
 @reusing_data()
-def read_rows(
-    cases: Iterable[tuple[Case, Sequence[Attempt]]],
-    ahead: Mapping[str, CaseRows] | None = None,
-) -> "pd.DataFrame":
-    """Read the metric rows of complete cases; ``ahead`` has those already read.
+def read_rows(cases: Iterable[tuple[Case, Sequence[Attempt]]]) -> "pd.DataFrame":
+    """Read the metric rows of complete cases.
 
     Returns:
         The columns ``COLUMNS``, strings as categories, and ``name`` if peers are named.
@@ -97,17 +65,31 @@ def read_rows(
     """
     import pyarrow as pa
 
-    tables = []
-    for case, attempts in cases:
-        rows = (ahead or {}).get(case.name)
-        names = [attempt.name for attempt in attempts]
-        if rows is None or [attempt.name for attempt in rows.attempts] != names:
-            rows = CaseRows.read(case, attempts)
-        tables.append(rows.table)
+    tables = [_case_rows(case, attempts) for case, attempts in cases]
     joined = pa.concat_tables(tables or [_compact(_schema().empty_table())])
     frame: pd.DataFrame = joined.to_pandas(use_threads=False)
     _check_unique_rows(frame)
     return frame.drop(columns=[c for c in _OPTIONAL if (frame[c] == "").all()])
+
+
+def _case_rows(case: Case, attempts: Sequence[Attempt]) -> "pa.Table":
+    """Read and check the rows of a complete case."""
+    import pyarrow as pa
+
+    place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
+    with reraise_as_corruption(place):
+        rows = _metric_rows(place)
+        columns = {c: _required_column(rows, c) for c in COLUMNS if c != "value"}
+        columns["value"] = pa.array(_values_with_infinities(rows))
+        columns["seed"] = pa.repeat(case.seed, len(rows))
+        columns["case"] = pa.repeat(case.name, len(rows))
+        columns[NAME] = rows[NAME].combine_chunks().fill_null("")
+        columns[INFLUENCE_MODE] = _influence_modes(rows)
+        if any(attempt.name != attempt.label for attempt in attempts):
+            columns["protocol"] = pa.array(_names(rows, attempts), pa.string())
+        if not (worlds := set(columns["world"].unique().to_pylist())) <= {*WORLDS}:
+            raise ValueError(f"the worlds {sorted(worlds)}")
+    return _compact(columns)
 
 
 def _names(rows: "pa.Table", attempts: Sequence[Attempt]) -> list[str]:

@@ -202,7 +202,7 @@ def test_settings_that_are_compared_share_their_scale(pages):
 
 
 def test_a_narrowed_window_stacks_the_panels(pages):
-    panels = pages["study"].tab.locator("#methods .nsewdrag")
+    panels = pages["study"].tab.locator("#explorer .nsewdrag")
 
     def columns(width):
         at_width(pages["study"], width)
@@ -262,9 +262,8 @@ def test_the_menus_of_a_study_have_distinct_names(pages):
         assert len(set(names)) == len(names), names
 
 
-@pytest.mark.parametrize("chart", ["#explorer", "#methods"])
-def test_the_points_of_a_study_are_named_with_their_epsilon(pages, chart):
-    legend = at_width(pages["study"]).locator(f"{chart} .legendtext")
+def test_the_points_of_a_study_are_named_with_their_epsilon(pages):
+    legend = at_width(pages["study"]).locator("#explorer .legendtext")
     named = re.findall(r"epsilon=([\d.]+)", " ".join(legend.all_text_contents()))
     assert sorted(map(float, named)) == list(EPSILONS)
 

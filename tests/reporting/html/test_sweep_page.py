@@ -16,6 +16,7 @@ from results.sweep_samples import (
     privacy_sweep,
 )
 
+import dfl_unlearn as dfl
 from dfl_unlearn.cli import main
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
@@ -90,12 +91,6 @@ def test_a_heuristic_result_never_looks_like_a_claim(tmp_path):
     newton = next(t for t in variant(page)["data"] if t["name"] == "newton-fisher")
     assert newton["marker"]["symbol"] == "circle"
     assert newton["marker"]["color"] == newton["marker"]["line"]["color"]
-
-
-def test_a_sweep_of_topologies_gives_their_rank_correlation(tmp_path):
-    root = network_sweep(tmp_path / "made", fronts=(7, 7, 7, 7))
-    words = text_of(page_of(root))
-    assert "Effective spread and spectral gap have a rank correlation of 1.00" in words
 
 
 @pytest.fixture(scope="module")
@@ -216,31 +211,13 @@ def test_joined_trainings_are_compared_though_each_has_its_own_retraining(tmp_pa
 def test_a_chart_of_one_epsilon_is_not_drawn(tmp_path):
     page = page_of(network_sweep(tmp_path / "made"))
     assert 'id="privacy-utility"' not in page
-    assert 'id="front-against-gap"' in page
+    assert 'id="explorer"' in page
 
 
 # --- networks, methods ----------------------------------------------------------------
 
 
-def test_the_rank_correlation_is_that_of_the_networks(tmp_path):
-    page = page_of(network_sweep(tmp_path / "made"))
-    assert (
-        "Front time and spectral gap have a rank correlation of "
-        "\N{MINUS SIGN}1.00 over 4 topologies; effective spread and spectral gap have "
-        "a rank correlation of 1.00 over 4 topologies."
-    ) in text_of(page)
-    rings = figure(page, "front-against-gap")["data"][0]
-    assert (rings["name"], rings["x"], rings["y"]) == ("ring, 4 peers", [0.05], [40.0])
-
-
-def test_a_front_that_never_arrived_is_left_out_and_said(tmp_path):
-    root = network_sweep(tmp_path / "made", fronts=(None, 20, 10, 5))
-    words = text_of(page_of(root))
-    assert "Front time and spectral gap" not in words  # three are too few
-    assert "over 4 topologies" in words
-
-
-def test_gap_and_cost_are_those_of_the_printed_figure(tmp_path):
+def test_the_explorer_opens_with_the_gap_against_the_cost(tmp_path):
     costs = {"retrain": 800, "rr-du": 200, "fine-tune": 0}
 
     def rows(point, seed):
@@ -256,16 +233,30 @@ def test_gap_and_cost_are_those_of_the_printed_figure(tmp_path):
     axes = {"topology.use": ["ring", "torus"]}
     root = make_sweep(tmp_path / "made", axes, rows, (0, 1), attempts=attempts)
     page = page_of(root)
-    assert re.search(r'class="chart" id="([^"]+)', page)[1] == "methods"
-    drawn = figure(page, "methods")["data"]
-    walk = [t for t in drawn if t["name"] == "rr-du (heuristic)"]
-    assert [(t["panel"], t["x"], t["y"]) for t in walk] == [
-        (0, [0.25], [0.06]),
-        (1, [0.25], [0.075]),
-    ]
+    chosen = re.findall(r"<option [^>]*selected[^>]*>([^<]*)", page)
+    assert chosen == ["gap to retraining", "after", "cost in gradient evaluations"]
     frame = plot(root, "gap-cost").frame().query("method == 'rr-du'")
     assert frame["gap"].tolist() == pytest.approx([0.06, 0.075])
-    assert [t["x"] for t in drawn if "fine-tune" in t["name"]] == [[0.001]] * 2
+
+
+@pytest.mark.long
+def test_the_explorer_opens_with_the_front_time_against_the_spectral_gap():
+    result = dfl.benchmark(
+        ["path", "complete"],
+        peers=4,
+        request=dfl.ForgetRequest.whole_peer(1),
+        protocols=["fine-tune"],
+        metrics=["front-time"],
+        rounds=8,
+        jobs=1,
+    )
+    page = page_of(result.view.root)
+    metric, _, across = re.findall(r"<option [^>]*selected[^>]*>([^<]*)", page)
+    assert (metric[:10], across) == ("front-time", "spectral gap")
+    points = figure(page, "explorer")["extra"]["across"][-1]["points"]
+    gaps = result.to_frame().query("world == 'after'")["spectral-gap"]
+    assert [x for x, *_ in points] == pytest.approx(gaps.tolist())
+    assert [name.split()[0] for _, _, name, _ in points] == ["path", "complete"]
 
 
 # --- what is not complete -------------------------------------------------------------

@@ -12,13 +12,10 @@ from results.handmade import certificate, made_run, three_outcomes
 from results.made_sweep import claimed, make_sweep, row
 from results.sweep_samples import NEWTON, network_sweep, privacy_sweep, recovery_sweep
 
+import dfl_unlearn as dfl
 from dfl_unlearn.reporting.plots import draw, plot
 from dfl_unlearn.reporting.plots.paper.figure import filled
-from dfl_unlearn.reporting.plots.sweeps import (
-    axis_lines,
-    front_against_gap,
-    privacy_utility,
-)
+from dfl_unlearn.reporting.plots.sweeps import axis_lines, privacy_utility
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -67,8 +64,6 @@ def page(view):
     [
         ("consensus", "consensus", 0),
         ("influence-hops", "influence-hops", 0),
-        ("dilution", "dilution", 0),
-        ("forgetting", "dilution", 1),
     ],
 )
 def test_curves_have_the_same_names_and_points(view, page, chart, name, panel):
@@ -201,15 +196,11 @@ def test_lines_along_an_axis_are_the_explorers_points(regression):
 @pytest.mark.parametrize(
     ("fronts", "rank"), [((5, 20, 10, 40), "0.80"), ((None, 20, 10, 5), "?")]
 )
-def test_networks_have_the_same_points_and_correlation(tmp_path, fronts, rank):
-    page, figure = both(network_sweep(tmp_path / "m", fronts=fronts), front_against_gap)
-    traces = given(page, "front-against-gap")["data"]
-    drawn = [tuple(m.get_xydata()[0]) for axes in figure.axes for m in marked(axes)]
-    same(sorted(trace["x"] + trace["y"] for trace in traces), sorted(drawn))
-    assert len({trace["name"] for trace in traces}) == 4
-    for text in (page, figure.caption):
-        said = re.search(r"Front time and spectral gap have a rank \w+ of (\S+)", text)
-        assert (said[1] if said else "?") == rank
+def test_a_rank_correlation_needs_four_networks(tmp_path, fronts, rank):
+    figure = dfl.plot(network_sweep(tmp_path / "m", fronts=fronts), "front-against-gap")
+    words = r"Front time and spectral gap have a rank \w+ of (\S+)"
+    said = re.search(words, figure.caption)
+    assert (said[1] if said else "?") == rank
 
 
 def test_gaps_that_differ_by_rounding_errors_are_not_ranked(tmp_path):
@@ -218,9 +209,7 @@ def test_gaps_that_differ_by_rounding_errors_are_not_ranked(tmp_path):
         return [row("spectral-gap", 1 - n * 1e-15), row("effective-spread", n)]
 
     root = make_sweep(tmp_path / "made", {"topology.n": [4, 5, 6, 7]}, rows, (0,))
-    page, figure = both(root, front_against_gap)
-    assert "have a rank correlation" not in page
-    assert "correlation" not in figure.caption
+    assert "correlation" not in dfl.plot(root, "front-against-gap").caption
 
 
 def test_the_noisy_retraining_of_a_private_baseline_is_no_yardstick(tmp_path):

@@ -103,7 +103,7 @@ def test_a_case_is_done_failed_partial_or_missing(root):
     for path in sorted(missing.rglob("*"), reverse=True):
         path.unlink()
     missing.rmdir()
-    frame = SweepView.open(root).case_frame.set_index("case")
+    frame = pd.DataFrame(map(vars, SweepView.open(root).cases)).set_index("name")
     status = frame["status"]
     assert status[failed.name] == "failed"
     assert frame["error"][failed.name] == "ConfigError: number 1"
@@ -121,7 +121,7 @@ def test_a_sweep_without_a_complete_case_has_empty_tables(root):
         place.unlink()
     view = SweepView.open(root)
     assert len(view.table) == len(view.frame) == len(view.summary()) == 0
-    assert list(view.case_frame["status"]) == ["partial"] * 6
+    assert [case.status for case in view.cases] == ["partial"] * 6
     view.write_tables()
 
 
@@ -321,7 +321,7 @@ def test_refusals_of_a_case_are_told(tmp_path):
     complete(folder, refused=[refusal])
     view = SweepView.open(root)
     assert view.cases[0].refused[0].message == "too large"
-    assert view.case_frame["refused"][0] == "r0 by rr-du: RefusedError: too large"
+    assert str(view.cases[0].refused[0]) == "r0 by rr-du: RefusedError: too large"
 
 
 def accuracies_of(point, seed):
@@ -371,10 +371,7 @@ def test_reading_writes_nothing(root):
     before = {p: p.read_bytes() for p in root.rglob("*") if p.is_file()}
     view = SweepView.open(root)
     view.summary()
-    assert view.case_frame["status"].value_counts().to_dict() == {
-        "done": 5,
-        "partial": 1,
-    }
+    assert sorted(case.status for case in view.cases) == ["done"] * 5 + ["partial"]
     assert {p: p.read_bytes() for p in root.rglob("*") if p.is_file()} == before
 
 

@@ -15,7 +15,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
-TABLES = ["table.csv", "table.parquet", "rows.csv", "rows.parquet", "cases.csv"]
+TABLES = ["table.csv", "table.parquet", "rows.csv", "rows.parquet"]
 
 
 def rows(point, seed):
@@ -56,8 +56,6 @@ def test_tables_say_what_the_view_says(root):
         check_exact=True,
         check_index_type=False,
     )
-    cases = pd.read_csv(root / "cases.csv")
-    assert list(cases["case"]) == [case.name for case in view.cases]
 
 
 def test_csv_has_words_for_what_is_not_finite_and_runs_no_formula(tmp_path):

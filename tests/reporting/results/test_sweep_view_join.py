@@ -33,7 +33,7 @@ def test_axes_are_united_and_an_absent_one_has_the_value_of_the_base(tmp_path):
     assert list(summary["topology.n"]) == [4, 4, 4]
     assert list(summary["sweep"]) == ["one", "one", "two"]
     assert list(summary["count"]) == [3, 3, 3]
-    assert len(view.case_frame) == 9
+    assert len(view.cases) == 9
 
 
 def test_an_axis_that_no_base_says_is_empty(tmp_path):

@@ -19,22 +19,11 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.run_summary import describe_events
 
 
-class RenderedExample(NamedTuple):
+class Example(NamedTuple):
     """An additional result as HTML; it ends the report, unless it ``opens`` it."""
 
     html: Html
     opens: bool = False
-
-
-Example = tuple[str, str, str, ResultsView] | RenderedExample
-"""An additional result for a report: title, description, source code and view."""
-
-
-def rendered(example: Example) -> RenderedExample:
-    """Return an additional result as HTML."""
-    if isinstance(example, RenderedExample):
-        return example
-    return RenderedExample(other_run_section(*example))
 
 
 def result_header(view: ResultsView, opening: Html | None = None) -> Html:

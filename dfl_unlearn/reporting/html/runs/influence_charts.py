@@ -33,7 +33,6 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     horizontal_line,
 )
 from dfl_unlearn.reporting.results.figure_data.influence import (
-    InfluenceView,
     arrival_rounds,
     influence_by_peer_and_round,
     influence_scale_floor,
@@ -41,6 +40,7 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     mean_influence_by_hop,
     network_note,
 )
+from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE
 from dfl_unlearn.reporting.scales.ticks import percent

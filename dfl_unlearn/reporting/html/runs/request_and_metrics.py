@@ -2,12 +2,7 @@
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.data.forget import ResolvedRequest
-from dfl_unlearn.data.request_description import (
-    describe_class,
-    describe_peers,
-    describe_request,
-)
+from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.evaluation.peer_sample import peer_sample_note
 from dfl_unlearn.evaluation.tables.metric_table import Summary
 from dfl_unlearn.reporting.html import glossary, text_formatting
@@ -15,6 +10,7 @@ from dfl_unlearn.reporting.results.comparison_rows import VERDICT, Column
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _COSTS = "cost-"  # shown in the table of results instead
+_REFERENCE = "retraining on the retain set, each peer's loss averaged over its"
 _DEPARTURES = {
     "relay": "the peer stays in the network and relays the models of others",
     "leave": "the peer has left the network and its edges are removed",
@@ -31,59 +27,28 @@ def request_section(view: ResultsView) -> Html:
             why = "Only held-out records" if request.test_items else "No request"
             parts.append(h.tag("p", f"{why}: the models are unchanged."))
             continue
-        size, held = request.size(view.run.data), view.run.data.retained
-        owned = int(held[list(request.peers)].sum())
-        facts: list[tuple[str, object]] = [
-            ("Request", request.request_id),
-            ("Forget", _describe_forget_set(view, request)),
-            (
-                "Samples",
-                f"{size:,} of the {owned:,} stored there "
-                f"({100 * size / max(owned, 1):.1f} %)",
-            ),
-            ("Requester", _describe_requester(view, request)),
-            (
-                "Compared with",
-                "retraining on the retain set, each peer's loss averaged over "
-                + (
-                    "its remaining samples"
-                    if request.normalization == "local_mean"
-                    else "its original number of samples"
-                ),
-            ),
-        ]
+        data, labels = view.run.data, view.topology.labels
+        size, owned = request.size(data), int(data.retained[list(request.peers)].sum())
+        share = f"{100 * size / max(owned, 1):.1f} %"
+        is_local = request.normalization == "local_mean"
+        over = "remaining samples" if is_local else "original number of samples"
+        facts = {
+            "Request": request.request_id,
+            "Forget": describe_request(request, labels, data),
+            "Samples": f"{size:,} of the {owned:,} stored there ({share})",
+            "Compared with": f"{_REFERENCE} {over}",
+        }
         if request.kind == "peer":
-            facts.append(("Afterwards", _DEPARTURES[request.departure]))
+            facts["Afterwards"] = _DEPARTURES[request.departure]
         if request.coalesced and not request.is_records:
-            facts.append(
-                (
-                    "Coalesced",
-                    f"{len(request.coalesced)} requests as one: "
-                    + text_formatting.abbreviate_names(request.coalesced),
-                )
-            )
+            names = text_formatting.abbreviate_names(request.coalesced)
+            facts["Coalesced"] = f"{len(request.coalesced)} requests as one: {names}"
         if request.adaptive:
-            facts.append(("Chosen", "after seeing released models"))
+            facts["Chosen"] = "after seeing released models"
         if request.reason:
-            facts.append(("Reason", request.reason))
-        parts.append(h.description_list(facts))
+            facts["Reason"] = request.reason
+        parts.append(h.description_list(facts.items()))
     return h.section("Forget request", *parts)
-
-
-def _describe_forget_set(view: ResultsView, request: ResolvedRequest) -> str:
-    if request.about_graph or request.is_held_out:
-        return describe_request(request, view.run.topology.labels)
-    owners = describe_peers(request.peers, view.run.topology.labels)
-    if request.kind == "class":
-        return f"{describe_class(request, view.run.data)} at {owners}"
-    return f"{'all data' if request.kind == 'peer' else 'selected samples'} of {owners}"
-
-
-def _describe_requester(view: ResultsView, request: ResolvedRequest) -> str:
-    many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
-    if many == 1:
-        return f"{who} of {n}"
-    return f"{many} of {n} peers; influence figures start with {who}"
 
 
 def graph_verification_section(view: ResultsView) -> Html:

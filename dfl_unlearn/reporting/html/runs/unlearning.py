@@ -1,4 +1,4 @@
-"""Report sections with the figures ``unlearning`` and ``pictures``, without scripts."""
+"""Report sections without scripts: ``unlearning``, ``pictures`` and ``dilution``."""
 
 from base64 import b64encode
 from collections.abc import Iterator, Mapping
@@ -16,8 +16,12 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_NAMES,
     has_short_numbers,
 )
-from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.correction_dilution import dilution
+from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
+from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
+    outcome_with_gossip,
+)
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
 from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
@@ -69,11 +73,23 @@ def pictures_section(view: ResultsView) -> Html:
     """Return the section with the figure ``pictures``, if the model is a generator."""
     if not view.run.model.generates:
         return Html()
-    figure = filled(partial(pictures, view))
+    return _printed_section("Generated images", filled(partial(pictures, view)))
+
+
+def dilution_section(view: ResultsView) -> Html:
+    """Return the section with ``dilution``, if gossip followed a local correction."""
+    if outcome_with_gossip(view) is None:
+        return Html()
+    title = "Dilution of a local correction by gossip"
+    return _printed_section(title, filled(partial(dilution, view)))
+
+
+def _printed_section(title: str, figure: PaperFigure) -> Html:
     data = f"data:image/png;base64,{b64encode(render(figure)).decode()}"
-    image = h.image(data, alt="Generated images, in one row per model", width=900)
     caption = h.tag("figcaption", figure.caption)
-    return h.section("Generated images", h.tag("figure", image, caption))
+    return h.section(
+        title, h.tag("figure", h.image(data, alt=title, width=900), caption)
+    )
 
 
 def _refutations(view: ResultsView, metric: str) -> Iterator[Html]:

@@ -9,6 +9,7 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.wording import truncated
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.sweep_cases import Case
 
@@ -22,9 +23,16 @@ def cases_section(sweep: SweepLines, page_folder: Path | None) -> Html:
     cases = sweep.view.cases
     head = [*sweep.axis_names, "seed", "case"]
 
+    def point(case: Case) -> list[str]:
+        values = dict(zip(sweep.axes, sweep.points_by_case[case.name], strict=True))
+        return [
+            case.sweep if k == "sweep" else axis_value_text(x)
+            for k, x in values.items()
+        ]
+
     def table(chosen: Sequence[Case], titles: Sequence[str], cells: _Cells) -> Html:
         rows = (
-            [*sweep.case_texts(c), c.seed, _case_link(c, page_folder), *cells(c)]
+            [*point(c), c.seed, _case_link(c, page_folder), *cells(c)]
             for c in chosen[:MOST_CASES]
         )
         omitted = len(chosen) - MOST_CASES

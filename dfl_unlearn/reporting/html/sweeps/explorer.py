@@ -4,7 +4,7 @@ All values, texts and axes are prepared here; ``sweep.js`` draws the reader's se
 A group is one protocol and request at one point of the sweep.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -32,7 +32,7 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     format_over_seeds,
     menu_row,
 )
-from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.comparison_rows import COSTS, Column
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
@@ -44,12 +44,16 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Group,
     SummaryLine,
     SweepLines,
+    bound_remark,
     format_axis_values,
 )
 from dfl_unlearn.reporting.results.influence_notes import mode_words
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP
+from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
 MOST_VALUES = 20_000
 """Maximum number of values in the explorer, about 1 MB of the report."""
+_SPECTRAL_GAP = "spectral gap"
 _WORLDS: Mapping[World, str] = {
     "after": "after",
     "before": "before",
@@ -69,15 +73,18 @@ def explorer_chart(sweep: SweepLines) -> Chart | None:
             used += sum(len(line.worlds) for line in by_metric[metric])
     groups = {line.group: line for lines in kept for line in lines}
     numbers = {group: number for number, group in enumerate(groups)}
-    metrics = [_metric(sweep, lines, numbers) for lines in kept]
+    metrics = [_metric(lines, numbers) for lines in kept]
     markers: list[dict[str, Any]] = []
     across = _horizontal_axes(sweep, list(groups.values()), markers)
     names = number_repeated_names([one["name"] for one in (*across, *metrics)])
     left = len(by_metric) - len(kept)
+    first, x = _first_choice(
+        [lines[0].metric for lines in kept], [one["name"] for one in across]
+    )
     return Chart(
         name="explorer",
         title="Any metric against any axis",
-        alt=next(iter(metrics[0]["worlds"].values()))["alt"],
+        alt=next(iter(metrics[first]["worlds"].values()))["alt"],
         data=[],
         layout={},
         height=460,
@@ -91,12 +98,21 @@ def explorer_chart(sweep: SweepLines) -> Chart | None:
         caption=f"Means over seeds, with one standard deviation. {FILLS}"
         + f" Further metrics, {left} in all, are only in the table." * bool(left),
         controls=menu_row(
-            ("explorer-metric", "Metric", names[len(across) :], 0),
+            ("explorer-metric", "Metric", names[len(across) :], first),
             ("explorer-world", "when", list(_WORLDS.values()), 0),
-            ("explorer-x", "against", names, min(1, len(across) - 1)),
+            ("explorer-x", "against", names, x),
         ),
         below=h.tag("figcaption", "", id="explorer-words", aria_live="polite"),
     )
+
+
+def _first_choice(metrics: list[str], axes: list[str]) -> tuple[int, int]:
+    """Return the metric and the axis that are shown first, by their places in menus."""
+    if FRONT_TIME in metrics and _SPECTRAL_GAP in axes:
+        return metrics.index(FRONT_TIME), axes.index(_SPECTRAL_GAP)
+    if "gap" in metrics and COSTS[0].metric in metrics:
+        return metrics.index("gap"), len(axes) + metrics.index(COSTS[0].metric)
+    return 0, min(1, len(axes) - 1)
 
 
 def _menu_order(metric: str) -> tuple[bool, bool, str]:
@@ -105,7 +121,7 @@ def _menu_order(metric: str) -> tuple[bool, bool, str]:
 
 
 def _metric(
-    sweep: SweepLines, lines: Sequence[SummaryLine], numbers: Mapping[Group, int]
+    lines: Sequence[SummaryLine], numbers: Mapping[Group, int]
 ) -> dict[str, Any]:
     """Return a metric's name and axis, and by world and group its value and bars."""
     column = Column.of(lines[0].metric, lines[0].unit)
@@ -114,7 +130,7 @@ def _metric(
         name = f"cost in {column.metric.removeprefix('cost-').replace('-', ' ')}"
     if traced := mode_words(line.influence_mode for line in lines):
         name += f", {traced}"
-    name += sweep.bound_remark(column.metric, (line.group for line in lines))
+    name += bound_remark(lines)
     worlds, traces = {}, []
     for place, (world, when) in enumerate(_WORLDS.items()):
         cells = {numbers[x.group]: x.worlds[world] for x in lines if world in x.worlds}
@@ -151,10 +167,13 @@ def _horizontal_axes(
     """Return the protocol, each setting and ε as an axis; collect their ``markers``."""
 
     def placed(
-        title: str, values: Sequence[Any], names: Sequence[str], own: int | None = None
+        title: str,
+        values: Sequence[Any],
+        names: Sequence[str],
+        own: Container[int] = (),
     ) -> dict[str, Any]:
         """Return an axis, and each group's place, panel, series and marker."""
-        others = [k for k in sweep.setting_axes if k != own]
+        others = [k for k in sweep.setting_axes if k not in own]
         words = [sweep.axis_names[k] for k in others]
         titles = [format_axis_values(words, line.values_on(others)) for line in groups]
         panels = {title: k for k, title in enumerate(dict.fromkeys(titles))}
@@ -177,11 +196,24 @@ def _horizontal_axes(
         if not chooses_protocol(path):
             names = [_series_name(sweep, line, k) for line in groups]
             values = [line.group[0][k] for line in groups]
-            axes.append(placed(sweep.axis_names[k], values, names, k))
+            axes.append(placed(sweep.axis_names[k], values, names, [k]))
     epsilons = [line.claim.certificate_epsilon or "" for line in groups]
     if any(epsilons):
         names = [line.name for line in groups]
         axes.append(placed("epsilon of the certificate", epsilons, names))
+    gaps = [line.setting[GAP] for line in groups]
+    if len(set(gaps) - {""}) > 1:
+        graphs = [k for k, path in enumerate(sweep.axes) if path.startswith("topology")]
+        names = [
+            ", ".join(
+                [
+                    *map(axis_value_text, x.values_on(graphs)),
+                    _series_name(sweep, x, None),
+                ]
+            )
+            for x in groups
+        ]
+        axes.append(placed(_SPECTRAL_GAP, gaps, names, graphs))
     return axes
 
 
@@ -195,7 +227,7 @@ def _series_name(sweep: SweepLines, line: SummaryLine, along: int | None) -> str
         and not chooses_protocol(path)
         and not sweep.is_of_others(path, line.group[1])
     )
-    return " ".join([sweep.results[line.group].rows["after"].method, *settings])
+    return " ".join([line.row.method, *settings])
 
 
 def _scale(title: str, values: Sequence[Any]) -> tuple[dict[str, Any], list[Any]]:

@@ -30,12 +30,14 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
 )
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS
-from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
     SweepCurve,
     SweepLines,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+    flat_line_notes,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     PrivacyPanel,
@@ -149,8 +151,8 @@ def _label(curve: SweepCurve) -> str:
 
 def _hover(name: str, line: SummaryLine, column: Column) -> str:
     value = line.worlds["after"]
-    lacking = f"only {value.count} of {line.asked} seeds"
-    seeds = "" if value.count == line.asked else lacking
+    lacking = f"only {value.count} of {line.result.asked} seeds"
+    seeds = "" if value.count == line.result.asked else lacking
     return plotly_lines(
         name, format_over_seeds(value, column), format_guarantee(line.claim), seeds
     )

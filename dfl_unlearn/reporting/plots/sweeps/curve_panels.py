@@ -60,6 +60,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     MOST_PANELS,
     SweepCurve,
     SweepLines,
+    bound_remark,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import column_name
 from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
@@ -321,14 +322,14 @@ class _Painter:
 
     def _label(self, curve: SweepCurve, claim: GuaranteeStatement) -> str:
         """Return a curve's name, with what keeps it from being misread."""
-        label, metric = curve.name, curve.lines[0].metric
+        label = curve.name
         own = [line for line in curve.lines if line.claim.statement == claim]
         is_nominal = curve.is_over_certificates and any(x.claim.nominal for x in own)
         if claim.status:
             caveat = ", nominal ε" * (self.scale.is_epsilon and is_nominal)
             label += f" ({claim}{caveat})"
         label += curve.privacy_remark * self.scale.is_epsilon
-        return label + self.sweep.bound_remark(metric, (x.group for x in curve.lines))
+        return label + bound_remark(curve.lines)
 
 
 def _spread_ends(curve: SweepCurve, mean: Any, spread: Any) -> tuple[Any, Any]:

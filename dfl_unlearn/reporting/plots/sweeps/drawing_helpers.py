@@ -66,10 +66,8 @@ def set_up_horizontal_axis(axes: Axes, scale: AxisScale, width: float) -> float:
 
 def label_categories(axes: Axes, scale: AxisScale, width: float) -> float:
     """Label the categories, rotated if necessary, and return the labels' height."""
-    size, texts = (
-        scale_length_to_font(8.5),
-        list(map(escape_without_truncating, tick_labels(scale))),
-    )
+    size = scale_length_to_font(8.5)
+    texts = list(map(escape_without_truncating, tick_labels(scale)))
     slot = width / len(texts) - 0.03
     words = (word for text in texts for word in text.replace("-", "- ").split())
     if all(text_width(word, size) <= slot for word in words):

@@ -38,12 +38,11 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
 )
 from dfl_unlearn.reporting.results import sweep_cases
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
-from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
-    SummaryLine,
     SweepLines,
+    bound_remark,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     axis_or_dimension,
@@ -54,6 +53,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     HeatGrids,
+    flat_line_notes,
     heat_map_grids_by_protocol,
     missing_from_heat_map,
     overlay_along,
@@ -61,7 +61,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     shown_lines,
     varied_along,
 )
-from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.results.influence_notes import (
+    joined_modes,
+    mixed_modes_note,
+    no_arrival_note,
+)
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK, is_dark
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
@@ -120,21 +124,18 @@ def _add_caption(
     world, lines = shown_lines(sweep, metric, axes)
     name = metric.removeprefix("cost-").replace("-", " ").capitalize()
     over = " and ".join(map(sweep.axis_name, axes))
-    add_caption(figure, f"{name} against {over}.", *sweep.influence_notes(lines))
-    add_caption(figure, *sweep.caveats(lines))
+    mixed = mixed_modes_note(line.influence_mode for line in lines)
+    missing = sum(line.missing_seeds for line in lines) * (metric == FRONT_TIME)
+    late = no_arrival_note(missing, sum(len(line.row.attempts) for line in lines))
+    add_caption(figure, f"{name} against {over}.", mixed, late, *sweep.caveats(lines))
     remark = ""
-    if metric == FRONT_TIME and any(_lacks_a_seed(sweep, line) for line in lines):
+    if missing:
         remark = "lower bound"
     elif world != "after" and not lines[0].influence_mode:
         remark = REFERENCES[world]
     for panel in labelled:
         if remark and panel.get_ylabel():
             panel.set_ylabel(f"{panel.get_ylabel()}, {remark}")
-
-
-def _lacks_a_seed(sweep: SweepLines, line: SummaryLine) -> bool:
-    measured = sum(value.count for value in line.worlds.values())
-    return measured < len(sweep.attempts.get(line.group, ()))
 
 
 def heat(
@@ -167,8 +168,7 @@ def heat(
     mode = joined_modes(line.influence_mode for line in lines)
     cells, labels = list(shown.grids.values()), tick_labels(shown.up)
     titles = [_with_claims(name, claims) for name, claims in shown.claims.items()]
-    is_bounded = sweep.bound_remark(metric, (line.group for line in lines))
-    if _has_rows_of_protocols(shown) and not is_bounded:
+    if _has_rows_of_protocols(shown) and not bound_remark(lines):
         cells, titles = [np.fmax.reduce(cells)], [""]
         by_row = np.hstack(list(shown.claims.values()))
         labels = list(map(_with_claims, labels, by_row))

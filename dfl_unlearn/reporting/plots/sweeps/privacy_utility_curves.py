@@ -6,13 +6,15 @@ from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import add_caption
 from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
-from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import flat_line_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     Where,
     overlay_column,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import varied_along
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+    flat_line_notes,
+    varied_along,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     MOST_PANELS,
     epsilon_scale,

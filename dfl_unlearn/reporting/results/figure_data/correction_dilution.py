@@ -56,7 +56,7 @@ class ForgetLosses:
 def remaining_correction_fractions(view: ResultsView) -> ChangeShares:
     """Return the remaining fraction of one peer's correction by mixing round."""
     source, measured = view.source_peer, None
-    if outcome := _outcome_with_gossip(view):
+    if outcome := outcome_with_gossip(view):
         source = outcome.request.requester
         change = outcome.trace.get("peers_change")
         # If several peers changed, no single power of W describes the result.
@@ -87,7 +87,7 @@ def remaining_correction_fractions(view: ResultsView) -> ChangeShares:
 
 def forget_losses_during_gossip(view: ResultsView) -> ForgetLosses | None:
     """Return the forget loss during gossip after a local correction, or None."""
-    outcome = _outcome_with_gossip(view)
+    outcome = outcome_with_gossip(view)
     if outcome is None:
         return None
     losses, source = outcome.trace["peers_forget_loss"], outcome.request.requester
@@ -110,7 +110,8 @@ def forget_losses_during_gossip(view: ResultsView) -> ForgetLosses | None:
     )
 
 
-def _outcome_with_gossip(view: ResultsView) -> Outcome | None:
+def outcome_with_gossip(view: ResultsView) -> Outcome | None:
+    """Return the last outcome in which gossip followed a local correction."""
     followed = [o for o in view.outcomes if "peers_forget_loss" in o.trace]
     if (peer := chosen_peer(view)) is not None:
         followed = [o for o in followed if o.request.requester == peer]

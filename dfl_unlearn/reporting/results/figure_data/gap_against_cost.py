@@ -31,7 +31,6 @@ class CostPoint(NamedTuple):
     cost: float
     value: float
     claim: GuaranteeStatement
-    name: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,7 +112,7 @@ def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
             is_rival = row.world == "after" and method_of(row.protocol) != "retrain"
             if is_rival and "gap" in row.scores:
                 cost = row.scores[gradients] / max(1, retrain[gradients])
-                point = CostPoint(cost, row.scores["gap"], row.statement, row.method)
+                point = CostPoint(cost, row.scores["gap"], row.statement)
                 lines.setdefault(name, []).append(point)
         panels.append(
             CostPanel(

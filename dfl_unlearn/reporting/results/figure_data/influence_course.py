@@ -154,8 +154,8 @@ class CourseOfInfluence:
     def spaced_moments(self, most: int) -> list[Moment]:
         """Return up to ``most`` moments, dense after the start and the request."""
         later = self.last_round - self.arrival + 1  # with the protocol's own result
-        after = _growing_steps(later, max(most // 2, most - self.arrival))
-        before = _growing_steps(self.arrival, most - len(after))
+        after = growing_steps(later, max(most // 2, most - self.arrival))
+        before = growing_steps(self.arrival, most - len(after))
         return [
             *(Moment(step, False) for step in before),
             *(Moment(self.arrival + step - 1, True) for step in after),
@@ -185,7 +185,7 @@ def _of_present(
     return np.ma.array(distances, mask=~present)[:, members]
 
 
-def _growing_steps(last: int, most: int) -> list[int]:
+def growing_steps(last: int, most: int) -> list[int]:
     """Return up to ``most`` geometrically spaced integers, from 1 to ``last``."""
     steps = [0]
     for step in np.geomspace(last, 1, min(most, last))[::-1]:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.reporting.results.benchmark_table import (
     BenchmarkTable,
     selected_blocks,
@@ -21,7 +22,8 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 )
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
-from dfl_unlearn.reporting.results.merged_trials import cells_by_round
+from dfl_unlearn.reporting.results.measured_trials import outcome_trial
+from dfl_unlearn.reporting.results.merged_trials import cells_by_round, merge_trials
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
 
@@ -81,25 +83,19 @@ def recovery_of_outcomes(view: ResultsView) -> list[RecoveryPanel]:
     """Return the panels of a run's outcomes; each request is a setting."""
     found: dict[tuple[str, str], list[RecoveryLine]] = {}
     omitting: set[tuple[str, str]] = set()
-    claims = view.guarantees
+    _ = view.guarantees  # tests any claim of exactness
     for k, outcome in enumerate(view.outcomes):
-        if (curve := outcome.recovery) is None:
-            continue
+        (row,) = merge_trials(
+            [outcome_trial(view.methods[k], outcome, ResultsTable(), ())]
+        )
         setting = view.asked[k] and f"request {view.asked[k]}"
         data = outcome.run.data
         if len(data.vanished_classes(outcome.request.mask(data))):
             omitting.add((setting, _TEST))
-        for metric, values in curve.by_metric().items():
-            line = RecoveryLine(
-                method=view.methods[k],
-                claim=claims[k],
-                style=view.styles[view.labels[k]],
-                rounds=curve.rounds,
-                mean=values,
-                spread=np.full(len(values), np.nan),
-                seeds=1,
-            )
-            found.setdefault((setting, metric), []).append(line)
+        for metric in METRICS:
+            if cells := cells_by_round(row, metric):
+                line = _line_of_row(row, view.styles[view.labels[k]], cells)
+                found.setdefault((setting, metric), []).append(line)
     return [
         RecoveryPanel(*key, tuple(lines), key in omitting)
         for key, lines in found.items()

@@ -26,7 +26,7 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
-from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
@@ -41,17 +41,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
     matching,
     with_full_names,
 )
-from dfl_unlearn.reporting.results.influence_notes import (
-    mixed_modes_note,
-    no_arrival_note,
-)
 from dfl_unlearn.reporting.results.point_results import PointResult
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
-from dfl_unlearn.reporting.results.sweep_cases import Case, shown
+from dfl_unlearn.reporting.results.sweep_cases import shown
 from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.sweep_view import SweepView
-from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
 UTILITY = ("test-accuracy", "test-mse", "test-metric", "test-loss")
 """The test scores, one for each value of ``TrainedRun.score``."""
@@ -79,7 +73,7 @@ class SummaryLine:
         set: The data it is measured on, or "".
         unit: Unit of the values.
         worlds: The cells under ``before``, ``after`` and ``reference``, if finite.
-        asked: The number of seeds that were asked for.
+        result: The trials and rows behind it.
         influence_mode: The modes behind a metric of influence, or "".
         name: The user's name for the protocol, or else its label.
     """
@@ -91,7 +85,7 @@ class SummaryLine:
     set: str
     unit: str
     worlds: Mapping[World, Cell]
-    asked: int
+    result: PointResult
     name: str
     influence_mode: str = ""
 
@@ -99,6 +93,18 @@ class SummaryLine:
     def after(self) -> Cell | None:
         """The value after the request."""
         return self.worlds.get("after")
+
+    @property
+    def row(self) -> Row:
+        """The row of its protocol."""
+        return self.result.rows["after"]
+
+    @property
+    def missing_seeds(self) -> int:
+        """The number of attempts that gave no value in any world."""
+        return max(
+            0, len(self.row.attempts) - sum(x.count for x in self.worlds.values())
+        )
 
     def values_on(self, axes: Iterable[int]) -> Place:
         """Return its point's values on the axes with these indices."""
@@ -284,13 +290,6 @@ class SweepLines:
             points[case.name] = tuple(values.get(axis, sweep) for axis in self.axes)
         return points
 
-    def case_texts(self, case: Case) -> list[str]:
-        """Return a case's table cells: its sweep, if joined, and its point."""
-        place = self.points_by_case[case.name]
-        if self.axes[:1] == ("sweep",):
-            place = (case.sweep, *place[1:])
-        return [axis_value_text(value) for value in place]
-
     @cached_property
     def places(self) -> tuple[Place, ...]:
         """The points with a complete case, in the order of the cases."""
@@ -327,22 +326,6 @@ class SweepLines:
         mean = value if type(value) in (int, float) else math.nan
         return Cell(mean=mean, std=math.nan, count=row.runs, total=row.runs)
 
-    def bound_remark(self, metric: str, groups: Iterable[Group]) -> str:
-        """Return a suffix for a label if any of these values is only a lower bound."""
-        rows = (self.results[group].rows["after"] for group in groups)
-        is_bound = any(row.is_lower_bound(Column.of(metric, "")) for row in rows)
-        return ", lower bound" * is_bound
-
-    def influence_notes(self, lines: Sequence[SummaryLine]) -> list[str]:
-        """Return the caveats on lines of influence: mixed modes and missing seeds."""
-        fronts = [line for line in lines if line.metric == FRONT_TIME]
-        runs = sum(len(self.attempts.get(line.group, ())) for line in fronts)
-        arrived = sum(value.count for line in fronts for value in line.worlds.values())
-        mixed = mixed_modes_note(line.influence_mode for line in lines)
-        return list(
-            filter(None, (mixed, no_arrival_note(max(0, runs - arrived), runs)))
-        )
-
     def caveats(self, lines: Iterable[SummaryLine]) -> Iterator[str]:
         """Yield sentences on vacuous epsilons among some lines, and on missing ones."""
         claims = [line.claim for line in lines]
@@ -365,8 +348,7 @@ class SweepLines:
         ]
         alike = grouped(((x.metric, x.group[2], x.values_on(kept)), x) for x in lines)
         return [
-            max(own, key=lambda line: len(self.attempts.get(line.group, ())))
-            for own in alike.values()
+            max(own, key=lambda line: len(line.row.attempts)) for own in alike.values()
         ]
 
     @cached_property
@@ -399,7 +381,7 @@ class SweepLines:
                 set=kind.set,
                 unit=kind.unit,
                 worlds={w: x for w, x in cells.items() if math.isfinite(x.mean)},
-                asked=result.asked,
+                result=result,
                 name=given.get(protocol, protocol),
                 influence_mode=kind.mode,
             )
@@ -416,14 +398,10 @@ class SweepLines:
         return next(filter(None, map(self.lines_for_metric, UTILITY)), ())
 
     @cached_property
-    def attempts(self) -> Mapping[Group, list[Attempt]]:
-        """The attempts of all seeds, for each point, protocol and request."""
-        return {group: x.rows["after"].attempts for group, x in self.results.items()}
-
-    @cached_property
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
-        targets = {k: x[0].training_epsilon for k, x in self.attempts.items() if x}
+        attempts = {k: x.rows["after"].attempts for k, x in self.results.items()}
+        targets = {k: x[0].training_epsilon for k, x in attempts.items() if x}
         if len(set(targets.values())) == 1 or None in targets.values():
             targets = {}  # one axis must not mix two kinds of epsilon
         claims = {}
@@ -440,6 +418,12 @@ def common_name(lines: Sequence[SummaryLine]) -> str:
     """Return the name that a protocol's lines share, or else its label."""
     names = {line.name for line in lines}
     return names.pop() if len(names) == 1 else lines[0].group[1]
+
+
+def bound_remark(lines: Iterable[SummaryLine]) -> str:
+    """Return a suffix for a label if any of these values is only a lower bound."""
+    is_bound = any(x.row.is_lower_bound(Column.of(x.metric, "")) for x in lines)
+    return ", lower bound" * is_bound
 
 
 def other_axes(sweep: SweepLines) -> list[str]:

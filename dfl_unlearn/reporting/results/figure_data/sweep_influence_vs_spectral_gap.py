@@ -146,7 +146,7 @@ def _gaps(sweep: SweepLines) -> dict[Place, Cell]:
 def _network_and_requester(
     sweep: SweepLines, line: SummaryLine
 ) -> tuple[str, int, str]:
-    trial = sweep.results[line.group].trials[0]
+    trial = line.result.trials[0]
     sizes = next(one.values for one in sweep.view.dimensions if one.name == PEERS)
     stated = trial.attempt.stated_requester if trial.attempt else None
     requester = "the first owner" if stated is None else f"peer {stated}"

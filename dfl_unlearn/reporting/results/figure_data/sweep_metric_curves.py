@@ -19,9 +19,11 @@ from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, Cu
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
+    UTILITY,
     SummaryLine,
     SweepCurve,
     SweepLines,
+    bound_remark,
     common_name,
     format_axis_values,
     other_axes,
@@ -33,7 +35,9 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS, UNSET
 from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME, INFLUENCE_METRICS
+from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
+_FLAT = 0.01  # the range of an accuracy, or of another score relative to its size
 _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
 
 
@@ -155,7 +159,7 @@ def heat_map_grids_by_protocol(
                 f"{short_names(sweep.view, varied)}; fix them with "
                 f"where={{{first!r}: ...}}"
             )
-        name += sweep.bound_remark(metric, (line.group for line in part))
+        name += bound_remark(part)
         grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
         claims[name] = np.full(grid.shape, NO_REQUEST, dtype=object)
         for (x, y), (line,) in _group_by(part, axes).items():
@@ -426,3 +430,25 @@ def _group_by(
     lines: Iterable[SummaryLine], axes: Sequence[str]
 ) -> dict[tuple[Any, ...], list[SummaryLine]]:
     return grouped((tuple(line.setting[axis] for axis in axes), line) for line in lines)
+
+
+def flat_line_notes(curves: Iterable[Sequence[SummaryLine]]) -> Iterator[str]:
+    """Yield a note per protocol; a curve has the points of one setting."""
+    for name, own in grouped((common_name(curve), curve) for curve in curves).items():
+        if flat := list(filter(_is_flat, own)):
+            noise = max(point.claim.noise_std for curve in flat for point in curve)
+            where = f" in {len(flat)} of {len(own)} settings" * (len(flat) < len(own))
+            yield (
+                f"{with_method_names(name)} is flat in ε{where}: its noise, with a "
+                f"standard deviation of up to {noise:.2g}, gives the same score at "
+                "every ε."
+            )
+
+
+def _is_flat(points: Sequence[SummaryLine]) -> bool:
+    scores = [point.after.mean for point in points if point.after]
+    noise = {point.claim.noise_std for point in points if point.after}
+    if points[0].metric not in UTILITY or len(noise) < 2:
+        return False
+    scale = 1.0 if points[0].metric == "test-accuracy" else max(map(abs, scores))
+    return max(scores) - min(scores) <= _FLAT * scale

@@ -73,10 +73,8 @@ class PrivacyPanel(CurveLayer):
         line follows the values. A private-training baseline has no reference line,
         because its retraining has the same noise.
         """
-        words, ends = (
-            REFERENCES[world],
-            (self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3),
-        )
+        words = REFERENCES[world]
+        ends = self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3
         paths: dict[tuple[tuple[float, float], ...], str] = {}
         for name, lines in self.lines_by_protocol.items():
             known = [line for line in lines if world in line.worlds]

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
-from typing import get_args
+from typing import Any, Self, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer, name_of_peer
@@ -18,11 +18,16 @@ from dfl_unlearn.tracing.recent_traces import remembered_influence
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class FocusedView(ResultsView):
-    """A view with a different source or mode of influence, or other positions."""
+    """A view with a different source or mode of influence, or other positions.
 
-    chosen: int | None
+    One that ``measures`` is for a figure that a user asks for, up to ``rounds``.
+    """
+
     network: Topology
+    chosen: int | None = None
     mode: InfluenceMode | None = None
+    measures: bool = False
+    rounds: Horizon = None
 
     @property
     def topology(self) -> Topology:
@@ -35,39 +40,32 @@ class FocusedView(ResultsView):
         return super().source_peer if self.chosen is None else self.chosen
 
     def _trace(self, source: int) -> InfluenceTrace:
-        if self.mode is None:
-            return super()._trace(source)
-        return remembered_influence(self.run, source, self.mode)
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class MeasuringView(FocusedView):
-    """The view for a figure of influence that a user asks for, up to ``rounds``."""
-
-    rounds: Horizon
-
-    def _trace(self, source: int) -> InfluenceTrace:
-        if self.mode is None:
+        if self.mode is not None:
+            return remembered_influence(self.run, source, self.mode, rounds=self.rounds)
+        if self.measures:
             return asked_influence(self.run, source, self.rounds)
-        return remembered_influence(self.run, source, self.mode, rounds=self.rounds)
+        return super()._trace(source)
+
+
+def _focused(view: ResultsView, **changes: Any) -> FocusedView:
+    """Return a view with some changes, and with the results that it has cached."""
+    names = (field.name for field in fields(FocusedView))
+    kept = {name: getattr(view, name) for name in names if hasattr(view, name)}
+    new = FocusedView(**kept | {"network": view.topology} | changes)
+    vars(new).update(vars(view) | vars(new))
+    return new
 
 
 def measuring_view(view: ResultsView, rounds: Horizon) -> ResultsView:
     """Return the view that measures its influence, unless it has done so already."""
-    new = MeasuringView(
-        **{field.name: getattr(view, field.name) for field in fields(ResultsView)},
-        chosen=chosen_peer(view),
-        network=view.topology,
-        mode=view.mode if isinstance(view, FocusedView) else None,
-        rounds=rounds,
-    )
+    new = _focused(view, measures=True, rounds=rounds)
     traces = vars(view).get("_trace_cache", {}).items()
     measured = {k: x for k, x in traces if x.mode in ("exact", "leave_out")}
     vars(new)["_trace_cache"] = measured
     return new
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class TraceView:
     """The view of an influence trace alone, for figures that need nothing else."""
 
@@ -87,20 +85,22 @@ class TraceView:
         """Return the trace."""
         return self.trace
 
-    def focused(
-        self, peer: int | str | None, positions: Positions | None
-    ) -> "TraceView":
+    def focused(self, peer: int | str | None, positions: Positions | None) -> Self:
         """Return the view with these positions; ``peer`` must be its source."""
         if peer is not None and self.topology.member(peer) != self.source_peer:
             labels = self.topology.labels
             raise InvalidArgumentError(
                 f"peer: must be {name_of_peer(labels, self.source_peer)}, whose "
                 f"influence was traced, got {validate.safe_repr(peer)}; plot the run "
-                "instead"
+                "instead, or for a Flower app use AppView.of(network, forget_peer=...)"
             )
         if positions is None:
             return self
         return replace(self, topology=self.topology.with_positions(positions))
+
+
+InfluenceView = ResultsView | TraceView
+"""What a figure of influence draws: a run, a Flower app's run, or a trace."""
 
 
 def view_with_protocols(view: ResultsView, protocols: Sequence[str]) -> ResultsView:
@@ -133,13 +133,12 @@ def view_with_source(
     if mode is not None:
         validate.one_of(get_args(InfluenceMode), mode=mode)
     network = view.topology
-    new = FocusedView(
-        **{field.name: getattr(view, field.name) for field in fields(ResultsView)},
+    new = _focused(
+        view,
         chosen=chosen_peer(view) if peer is None else network.member(peer),
         network=network if positions is None else network.with_positions(positions),
         mode=mode,
     )
-    vars(new).update(vars(view) | vars(new))  # cached results are valid for both
     if mode is not None:
         vars(new).pop("_trace_cache", None)
     return new
