@@ -24,10 +24,8 @@ from browser import launched, missing
 
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate, unlearn
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.reporting.figure_data.influence_matrix import pairwise_influence
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
-    pairwise_influence,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 

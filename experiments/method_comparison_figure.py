@@ -20,10 +20,7 @@ from dfl_unlearn.reporting.plots._style import (
 )
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import add_caption, keep_rows
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
 from dfl_unlearn.reporting.scales.colours import GREY, INK, ORANGE, PALE
 from dfl_unlearn.reporting.scales.ticks import percent
 

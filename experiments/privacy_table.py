@@ -7,8 +7,8 @@ from typing import Any
 import pandas as pd
 
 from dfl_unlearn._core.files.atomic_write import to_json
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import label_of

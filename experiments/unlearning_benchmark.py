@@ -56,13 +56,10 @@ from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.reporting.figure_data.gap_against_cost import CostPanel, CostPoint
 from dfl_unlearn.reporting.plots.gap_against_cost import cost_figure
 from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
-from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
-    CostPanel,
-    CostPoint,
-)
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import baselines, label_of, protocols, unlearners
 from dfl_unlearn.unlearning.single_model.interface import methods as local_methods

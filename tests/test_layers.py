@@ -57,7 +57,7 @@ PACKAGES = {
     ),
     "language": ("training", "methods", "threats", "multimodal"),
     "evaluation": ("twin", "metrics", "tables", "audits"),
-    "reporting": ("results", "scales", "plots", "html"),
+    "reporting": ("results", "figure_data", "scales", "plots", "html"),
     "graph": ("networks", "steps", "methods", "evidence"),
     "experiment": ("sweeps",),
     "cli": ("commands",),

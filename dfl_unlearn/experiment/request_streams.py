@@ -33,10 +33,10 @@ from dfl_unlearn.evaluation.tables.metric_table import NETWORK, World
 from dfl_unlearn.evaluation.training_scores import EPSILON
 from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.experiment.run_unlearning import planned
+from dfl_unlearn.reporting.figure_data.spent_epsilon import request_epsilon
 from dfl_unlearn.reporting.results.comparison_rows import RECOVERY
 from dfl_unlearn.reporting.results.default_attack import LOSS_ATTACK
 from dfl_unlearn.reporting.results.dotted_settings import flatten_settings
-from dfl_unlearn.reporting.results.figure_data.spent_epsilon import request_epsilon
 from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.reporting.results.measured_trials import notes_to_store
 from dfl_unlearn.reporting.results.missing_results import error_class, is_crash

@@ -29,8 +29,8 @@ from dfl_unlearn.errors import (
     UnknownNameError,
 )
 from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
+from dfl_unlearn.reporting.figure_data import influence_matrix
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data import influence_matrix
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes

@@ -21,10 +21,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import DflUnlearnError, UnknownNameError
+from dfl_unlearn.reporting.figure_data.recovery_curves import recovery_of_outcomes
 from dfl_unlearn.reporting.html.recovery import recovery_section
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    recovery_of_outcomes,
-)
 from dfl_unlearn.reporting.terminal import training_result_lines
 
 EDGES = [("west", "hub"), ("hub", "alp"), ("alp", "east"), ("east", "west")]

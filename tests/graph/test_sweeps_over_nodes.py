@@ -3,7 +3,7 @@
 import pytest
 
 from dfl_unlearn import Sweep, SweepView, run_sweep
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
 from tests.graph.people import CONFIG, inputs, people
 
 AXIS = "forget.0.nodes"

@@ -16,8 +16,8 @@ from dfl_unlearn import (
     plot,
     simulate,
 )
+from dfl_unlearn.reporting.figure_data.training import score_curves_on_test_set
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_test_set
 from dfl_unlearn.unlearning.summary.forgetting_note import forgetting_note
 
 PEER = ForgetRequest.whole_peer(1)

@@ -15,7 +15,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.run_events import ServedRequests
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.results.figure_data import spent_epsilon
+from dfl_unlearn.reporting.figure_data import spent_epsilon
 from dfl_unlearn.simulation.after_requests.erasure_receipt import receipt_text
 
 DRAWS = torch.Generator().manual_seed(1)

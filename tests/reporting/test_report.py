@@ -288,8 +288,8 @@ def test_a_request_to_several_peers_names_them_and_not_one_of_them():
     page = Page(report_page(ResultsView.of(made_outcome(run, request=request))))
     owners = len(request.resolve(run.data).peers)
     assert owners > 1
-    assert f"class 1 at {owners} peers" in page.text
-    assert f"{owners} of 4 peers; influence figures start with peer" in page.text
+    assert "Forget class 1" in page.text
+    assert f"{request.resolve(run.data).size(run.data)} of the" in page.text
 
 
 @pytest.mark.parametrize("peer", [0, 3])

@@ -122,7 +122,7 @@ def flower(
 
 
 def _print_app_results(view: "AppView") -> None:
-    from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    from dfl_unlearn.reporting.figure_data.curve_helpers import (
         evenly_spaced_indices,
         format_hops,
     )

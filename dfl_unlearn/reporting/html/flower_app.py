@@ -4,6 +4,11 @@ import numpy as np
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    Series,
+    evenly_spaced_indices,
+    format_hops,
+)
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -25,11 +30,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.html.text_formatting import footer
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Series,
-    evenly_spaced_indices,
-    format_hops,
-)
 from dfl_unlearn.reporting.results.flower_app import AppView
 
 _MOST_METRICS = 6  # per phase

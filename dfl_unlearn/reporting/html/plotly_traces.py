@@ -8,13 +8,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats, Integers, Series
 from dfl_unlearn.reporting.html.document import escape_for_plotly, round_for_json
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Floats,
-    Integers,
-    Series,
-)
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
+from dfl_unlearn.reporting.results.method_styles import (
     RETRAINED,
     MethodStyle,
     fill_opacity,

@@ -5,6 +5,20 @@ from itertools import chain
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    evenly_spaced_indices,
+    format_seeds,
+    label_with_guarantee,
+)
+from dfl_unlearn.reporting.figure_data.recovery_curves import (
+    RETAINED_CLASSES,
+    ROUND_ZERO,
+    SUBSAMPLED,
+    RecoveryLine,
+    RecoveryPanel,
+    metric_titles,
+    panels_in_rows,
+)
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -21,20 +35,6 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     method_colour,
     status_marker,
     widen_hidden,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    evenly_spaced_indices,
-    format_seeds,
-    label_with_guarantee,
-)
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    RETAINED_CLASSES,
-    ROUND_ZERO,
-    SUBSAMPLED,
-    RecoveryLine,
-    RecoveryPanel,
-    metric_titles,
-    panels_in_rows,
 )
 
 _MOST_SETTINGS = 18

@@ -10,10 +10,10 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.text_table import TextTable
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.twin.controls import ALIGNED_INFLUENCE, FLOORS
+from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY
 from dfl_unlearn.reporting.html.text_formatting import guarantee_badge
 from dfl_unlearn.reporting.results.cell import NO_VALUE, Cell
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
 from dfl_unlearn.reporting.results.merged_trials import cells_by_peer
 from dfl_unlearn.unlearning.cost import TIME
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from dfl_unlearn._core import html as h
+from dfl_unlearn.reporting.figure_data.recovery_curves import recovery_of_outcomes
 from dfl_unlearn.reporting.html import text_formatting as wording
 from dfl_unlearn.reporting.html.document import document, read_asset
 from dfl_unlearn.reporting.html.recovery import recovery_section
@@ -15,9 +16,6 @@ from dfl_unlearn.reporting.html.runs import (
     settings,
     training,
     unlearning,
-)
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    recovery_of_outcomes,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 

@@ -17,6 +17,11 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
+from dfl_unlearn.reporting.figure_data.recovery_curves import recovery_of_sweep
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import (
+    utility_vs_epsilon_panels,
+)
 from dfl_unlearn.reporting.html.document import chart, document, read_asset
 from dfl_unlearn.reporting.html.glossary import PRIVACY
 from dfl_unlearn.reporting.html.preferred_protocol import recommendation
@@ -35,11 +40,6 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
-    utility_vs_epsilon_panels,
-)
 from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, without_ids
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 

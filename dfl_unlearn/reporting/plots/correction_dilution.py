@@ -3,6 +3,16 @@
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from dfl_unlearn.reporting.figure_data.correction_dilution import (
+    ChangeShares,
+    ForgetLosses,
+    forget_losses_during_gossip,
+    remaining_correction_fractions,
+)
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    evenly_spaced_indices,
+    series_rows,
+)
 from dfl_unlearn.reporting.plots._style import log_axis, number_axis, peer_label
 from dfl_unlearn.reporting.plots.influence import (
     EVEN,
@@ -21,16 +31,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
-    ChangeShares,
-    ForgetLosses,
-    forget_losses_during_gossip,
-    remaining_correction_fractions,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    evenly_spaced_indices,
-    series_rows,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INK
 from dfl_unlearn.reporting.scales.ticks import percent

@@ -10,6 +10,11 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.gap_against_cost import (
+    CHEAPEST,
+    CostPanel,
+    gap_panels,
+)
 from dfl_unlearn.reporting.plots._style import (
     TWO_COLUMNS,
     log_axis,
@@ -34,16 +39,8 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
-    CHEAPEST,
-    CostPanel,
-    gap_panels,
-)
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import GREY
 from dfl_unlearn.reporting.scales.ticks import axis_ticks

@@ -13,6 +13,22 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import peer_numbers
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series, series_rows
+from dfl_unlearn.reporting.figure_data.influence import (
+    SCHEDULE_NOTE,
+    arrival_rounds,
+    arrival_rows,
+    influence_by_peer_and_round,
+    influence_fraction_rows,
+    influence_scale_floor,
+    log_spaced_trace_rows,
+    mean_influence_by_hop,
+    network_note,
+    panel_means_by_hop,
+    remaining_metric_of,
+    whole_peer_note,
+)
+from dfl_unlearn.reporting.figure_data.unlearning import unlearning_panels
 from dfl_unlearn.reporting.plots._style import (
     escape_label,
     log_axis,
@@ -39,27 +55,8 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import NOT_JOINED, SHARE, set_influence_ticks
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
-from dfl_unlearn.reporting.results.figure_data.influence import (
-    SCHEDULE_NOTE,
-    arrival_rounds,
-    arrival_rows,
-    influence_by_peer_and_round,
-    influence_fraction_rows,
-    influence_scale_floor,
-    log_spaced_trace_rows,
-    mean_influence_by_hop,
-    network_note,
-    panel_means_by_hop,
-    remaining_metric_of,
-    whole_peer_note,
-)
-from dfl_unlearn.reporting.results.figure_data.unlearning import unlearning_panels
-from dfl_unlearn.reporting.results.figure_data.user_selection import (
-    InfluenceView,
-    chosen_peer,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.user_selection import InfluenceView, chosen_peer
 from dfl_unlearn.reporting.scales.colours import (
     BLUE,
     GREY,

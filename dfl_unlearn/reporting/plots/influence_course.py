@@ -8,6 +8,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats, label_with_guarantee
+from dfl_unlearn.reporting.figure_data.influence_course import Branch, CourseOfInfluence
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -21,14 +23,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Floats,
-    label_with_guarantee,
-)
-from dfl_unlearn.reporting.results.figure_data.influence_course import (
-    Branch,
-    CourseOfInfluence,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.reporting.scales.ticks import axis_ticks, percent

@@ -10,6 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
 from dfl_unlearn._core.progress import counted
+from dfl_unlearn.reporting.figure_data.influence_course import CourseOfInfluence, Moment
 from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.influence_course import draw_course
 from dfl_unlearn.reporting.plots.paper.draw_topology import draw_coloured_topology
@@ -21,10 +22,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.plots.topology import FIXED_EDGES
-from dfl_unlearn.reporting.results.figure_data.influence_course import (
-    CourseOfInfluence,
-    Moment,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, INFLUENCE, INK
 from dfl_unlearn.reporting.scales.layouts import node_positions

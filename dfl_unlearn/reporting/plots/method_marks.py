@@ -15,11 +15,8 @@ from dfl_unlearn.accounting.guarantee_statement import (
     GuaranteeStatement,
     strongest_first,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    fill_opacity,
-)
+from dfl_unlearn.reporting.figure_data.curve_helpers import format_seeds
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, fill_opacity
 from dfl_unlearn.reporting.scales.colours import GREY
 
 NO_GUARANTEE = (0, (3, 1.5))

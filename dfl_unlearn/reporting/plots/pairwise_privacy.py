@@ -5,6 +5,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.reporting.figure_data.pairwise_privacy import (
+    PrivacyByPeer,
+    privacy_by_peer,
+)
 from dfl_unlearn.reporting.plots._style import number_axis, peer_label, percent_axis
 from dfl_unlearn.reporting.plots.influence import hops_from
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -15,10 +19,6 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     legend_below,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
-    PrivacyByPeer,
-    privacy_by_peer,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import BLUE, GREY, ORANGE
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers

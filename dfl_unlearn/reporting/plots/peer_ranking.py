@@ -9,6 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.plots._style import (
     TWO_COLUMNS,
     escape_label,
@@ -28,7 +29,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.reporting.scales.layouts import node_positions
 from dfl_unlearn.topology.graph import Topology

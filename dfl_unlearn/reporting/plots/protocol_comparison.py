@@ -7,6 +7,7 @@ from itertools import product
 from matplotlib.figure import Figure
 
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.curve_helpers import check_metrics
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.bar_tables import Section, draw_tables
 from dfl_unlearn.reporting.plots.paper.facets import check_setting_count
@@ -22,14 +23,13 @@ from dfl_unlearn.reporting.results.benchmark_table import (
     side_by_side,
 )
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import check_metrics
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.unlearning.cost import COST_COLUMNS, TIME
 

@@ -7,6 +7,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.curve_helpers import PeerRange
+from dfl_unlearn.reporting.figure_data.training import peer_ranges
 from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -23,8 +25,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import PeerRange
-from dfl_unlearn.reporting.results.figure_data.training import peer_ranges
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INK
 

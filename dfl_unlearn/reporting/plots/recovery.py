@@ -9,6 +9,18 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.curve_helpers import label_with_guarantee
+from dfl_unlearn.reporting.figure_data.recovery_curves import (
+    RETAINED_CLASSES,
+    ROUND_ZERO,
+    SUBSAMPLED,
+    RecoveryPanel,
+    metric_titles,
+    panels_in_rows,
+    recovery_of_outcomes,
+    recovery_of_sweep,
+    recovery_rows,
+)
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import method_marker, spread_key
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels, share_axis
@@ -25,20 +37,8 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_guarantee
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
-    RETAINED_CLASSES,
-    ROUND_ZERO,
-    SUBSAMPLED,
-    RecoveryPanel,
-    metric_titles,
-    panels_in_rows,
-    recovery_of_outcomes,
-    recovery_of_sweep,
-    recovery_rows,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _MOST_BANDS = 4  # more would hide each other

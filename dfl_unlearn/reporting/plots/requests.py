@@ -13,6 +13,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.training_scores import EPSILON
+from dfl_unlearn.reporting.figure_data.requests import (
+    RequestCurve,
+    run_curves,
+    stream_curves,
+)
+from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS, WIDTH, number_axis
 from dfl_unlearn.reporting.plots.method_marks import (
     guarantee_keys,
@@ -42,18 +48,9 @@ from dfl_unlearn.reporting.results.benchmark_table import (
 )
 from dfl_unlearn.reporting.results.cell import NO_VALUE
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Column
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
-from dfl_unlearn.reporting.results.figure_data.requests import (
-    RequestCurve,
-    run_curves,
-    stream_curves,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import INK
 from dfl_unlearn.simulation.trained_run import TrainedRun

@@ -17,6 +17,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.stream_results import STREAMS, StreamResults
+from dfl_unlearn.reporting.figure_data.requests import stream_curves
+from dfl_unlearn.reporting.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.plots.peer_ranking import draw_ranking
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.requests import draw_requests, draw_steps
@@ -27,23 +29,21 @@ from dfl_unlearn.reporting.plots.training import (
     draw_accuracy_of_runs,
     draw_accuracy_vs_bytes,
 )
-from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
-from dfl_unlearn.reporting.results.figure_data.requests import stream_curves
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
-from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
-from dfl_unlearn.reporting.results.figure_data.user_selection import (
+from dfl_unlearn.reporting.results.flower_app import APP, AppView
+from dfl_unlearn.reporting.results.method_styles import is_selected
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.stream_trials import stream_trials
+from dfl_unlearn.reporting.results.sweep_cases import PLAN
+from dfl_unlearn.reporting.results.sweep_filters import where_with_protocols
+from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.reporting.results.user_selection import (
     InfluenceView,
     TraceView,
     measuring_view,
     view_with_protocols,
     view_with_source,
 )
-from dfl_unlearn.reporting.results.flower_app import APP, AppView
-from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.stream_trials import stream_trials
-from dfl_unlearn.reporting.results.sweep_cases import PLAN
-from dfl_unlearn.reporting.results.sweep_view import SweepView
-from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.simulation.trained_run import TrainedRun

@@ -13,6 +13,9 @@ from numpy.typing import ArrayLike
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError, RefusedError, UnsupportedRequestError
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.figure_data.spent_epsilon import ServedRequest, SpentEpsilon
+from dfl_unlearn.reporting.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -29,16 +32,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
-from dfl_unlearn.reporting.results.figure_data.spent_epsilon import (
-    ServedRequest,
-    SpentEpsilon,
-)
-from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, PALE

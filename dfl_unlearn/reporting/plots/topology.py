@@ -16,6 +16,12 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.figure_data.influence import (
+    influence_fraction_rows,
+    influence_scale_floor,
+    network_note,
+    whole_peer_note,
+)
 from dfl_unlearn.reporting.plots._style import peer_label
 from dfl_unlearn.reporting.plots.paper.draw_topology import draw_topology_with_influence
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -36,13 +42,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.influence import (
-    influence_fraction_rows,
-    influence_scale_floor,
-    network_note,
-    whole_peer_note,
-)
-from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
+from dfl_unlearn.reporting.results.user_selection import InfluenceView
 from dfl_unlearn.reporting.scales.colours import (
     GREY,
     INFLUENCE,

@@ -11,6 +11,23 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    PeerRange,
+    Series,
+    series_rows,
+    suits_log_axis,
+)
+from dfl_unlearn.reporting.figure_data.training import (
+    ConsensusCurve,
+    ScoreCurves,
+    consensus_distance_curve,
+    label_by_trainer,
+    peer_ranges,
+    protocols_of,
+    score_curves_on_test_set,
+    score_vs_bytes_curves,
+    score_vs_rounds_curves,
+)
 from dfl_unlearn.reporting.plots._style import SHAPES, log_axis, number_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -30,24 +47,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.protocol_tradeoffs import draw_ranges
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    PeerRange,
-    Series,
-    series_rows,
-    suits_log_axis,
-)
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
-from dfl_unlearn.reporting.results.figure_data.training import (
-    ConsensusCurve,
-    ScoreCurves,
-    consensus_distance_curve,
-    label_by_trainer,
-    peer_ranges,
-    protocols_of,
-    score_curves_on_test_set,
-    score_vs_bytes_curves,
-    score_vs_rounds_curves,
-)
+from dfl_unlearn.reporting.results.method_styles import method_styles
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY
 from dfl_unlearn.simulation.trained_run import TrainedRun

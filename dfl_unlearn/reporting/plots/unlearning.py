@@ -8,6 +8,13 @@ from matplotlib.colors import Normalize
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.figure_data.influence import remaining_metric_of
+from dfl_unlearn.reporting.figure_data.unlearning import (
+    PeerPanel,
+    panel_rows,
+    unlearning_panels,
+)
 from dfl_unlearn.reporting.plots.paper.draw_topology import draw_coloured_topology
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
@@ -24,13 +31,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import network_panels
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
-from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
-from dfl_unlearn.reporting.results.figure_data.unlearning import (
-    PeerPanel,
-    panel_rows,
-    unlearning_panels,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import GREY, MetricScale
 from dfl_unlearn.reporting.scales.layouts import fits_small_panels, node_positions

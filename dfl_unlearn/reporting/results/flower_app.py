@@ -24,8 +24,7 @@ from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import AppError, InputFileError, StoreCorruptError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
-from dfl_unlearn.reporting.results.figure_data.user_selection import TraceView
+from dfl_unlearn.reporting.results.user_selection import TraceView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import open_or_create_run_folder
 from dfl_unlearn.simulation.folder.topology_and_history import (
@@ -85,7 +84,7 @@ class AppView(TraceView):
     name: str
     seed: int
     config: Mapping[str, str] = field(repr=False)
-    metrics: Mapping[Key, Floats] = field(repr=False)
+    metrics: Mapping[Key, NDArray[np.float64]] = field(repr=False)
     notes: tuple[str, ...]
     models: Mapping[str, Mapping[str, NDArray[Any]]] = field(repr=False)
 
@@ -207,7 +206,7 @@ class AppView(TraceView):
         names = (key[2] for key in self.metrics if key[:2] == ("with", phase))
         return [name for name in names if name not in _COUNTS]
 
-    def compared(self, phase: str, name: str) -> dict[str, Floats]:
+    def compared(self, phase: str, name: str) -> dict[str, NDArray[np.float64]]:
         """Return a metric ``(T, N)`` with and without the peer, at the other peers."""
         found = {
             k[0]: v.copy() for k, v in self.metrics.items() if k[1:] == (phase, name)
@@ -275,7 +274,7 @@ def check_output_folder(path: Path, *, shared: bool = False) -> None:
     )
 
 
-def _format_mean_and_range(values: Floats) -> str:
+def _format_mean_and_range(values: NDArray[np.float64]) -> str:
     known = values[~np.isnan(values)]
     if not len(known):
         return "-"
@@ -285,7 +284,7 @@ def _format_mean_and_range(values: Floats) -> str:
 
 def _collect_metrics(
     world: str, network: "AppNetwork"
-) -> tuple[dict[Key, Floats], list[str]]:
+) -> tuple[dict[Key, NDArray[np.float64]], list[str]]:
     """Return all metrics, with a final evaluation at each peer, and notes."""
     n, last = network.topology.n, network.evaluated[-1]
     if len(last) < n - len(network.setup.absent):
@@ -297,7 +296,7 @@ def _collect_metrics(
         "evaluate": [*network.evaluated[:-1], last],
         "train": network.trained,
     }
-    found: dict[Key, Floats] = {}
+    found: dict[Key, NDArray[np.float64]] = {}
     invalid: dict[tuple[str, str], list[tuple[int, int]]] = {}
     for phase, rounds in phases.items():
         for t, told in enumerate(rounds):

@@ -14,12 +14,12 @@ from dfl_unlearn.engine.sample_privacy import describe_weak_privacy
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.trial import Measurement, Trial, Worlds
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,

@@ -6,12 +6,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
+from dfl_unlearn.reporting.results.attempts import (
     Attempt,
     read_attempts,
     with_algorithms_apart,
 )
+from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_metrics_reader import read_rows
 
 if TYPE_CHECKING:

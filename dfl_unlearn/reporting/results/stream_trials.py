@@ -18,11 +18,11 @@ from dfl_unlearn.evaluation.stream_results import (
     Stream,
     StreamResults,
 )
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.merged_trials import merge_trials, reference_row
 from dfl_unlearn.reporting.results.missing_results import ENDED
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.table_notes import with_judged_forgetting
 from dfl_unlearn.reporting.results.trial import Measurement, StreamSteps, Trial
 from dfl_unlearn.unlearning.summary.outcome_frame import FORGET_SIZE

@@ -18,13 +18,14 @@ from dfl_unlearn._core.row_names import (
     shortened,
 )
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
-from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+from dfl_unlearn.reporting.results.attempts import protocol_label
+from dfl_unlearn.reporting.results.axis_labels import (
     axis_display_names,
     axis_value_text,
     chooses_protocol,
 )
+from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
+from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.request_words import describe_stated_request
 from dfl_unlearn.reporting.results.resolved_settings import (
     Settings,
@@ -35,7 +36,6 @@ from dfl_unlearn.reporting.results.resolved_settings import (
 from dfl_unlearn.reporting.results.stored_sweep import StoredSweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN, Case, shown
 from dfl_unlearn.reporting.results.sweep_dimensions import UNSET, Dimension
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import protocol_label
 
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
 _SECTIONS = ("topology", "data", "model", "training")

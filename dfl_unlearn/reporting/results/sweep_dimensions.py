@@ -10,14 +10,14 @@ from functools import cached_property
 from typing import Any
 
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
-from dfl_unlearn.reporting.results.cell import Cell
-from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+from dfl_unlearn.reporting.results.axis_labels import (
     FAULTS,
     LOSS_RATE,
     axis_display_names,
     with_fault_kind,
 )
+from dfl_unlearn.reporting.results.cell import Cell
+from dfl_unlearn.reporting.results.dotted_settings import entry_at, flatten_settings
 from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,

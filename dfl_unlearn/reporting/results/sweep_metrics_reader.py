@@ -30,8 +30,8 @@ from dfl_unlearn.evaluation.tables.row_schema import (
 )
 from dfl_unlearn.migrations.opened.row_attempts import places_by_order
 from dfl_unlearn.migrations.opened.training_rows import rows_of_stored_training
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.tracing.reach_time_summary import UNRECORDED
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS

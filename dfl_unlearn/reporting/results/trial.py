@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.roster import Peer, as_key
 from dfl_unlearn.evaluation.tables.before_after_summary import is_lone_attack
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 

@@ -11,14 +11,11 @@ import numpy as np
 from matplotlib.colors import FuncNorm, LinearSegmentedColormap, LogNorm, Normalize
 
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.figure_data.influence import influence_scale_floor
+from dfl_unlearn.reporting.figure_data.unlearning import PeerPanel, chance_of_attack
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.default_attack import describe_chance
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
-from dfl_unlearn.reporting.results.figure_data.influence import influence_scale_floor
-from dfl_unlearn.reporting.results.figure_data.unlearning import (
-    PeerPanel,
-    chance_of_attack,
-)
 from dfl_unlearn.reporting.scales.ticks import percent, tick_labels
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, TRIGGER
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 from scipy.spatial import KDTree
 
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
 
 _NEAR = 0.01  # of a panel's side; about the width of a line
 _HIDDEN = 0.85  # of a curve's length

@@ -45,7 +45,7 @@ from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.registry import ADDED_NAMES
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
+from dfl_unlearn.reporting.figure_data.recovery_curves import (
     recovery_of_sweep,
     recovery_rows,
 )

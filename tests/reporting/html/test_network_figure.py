@@ -7,15 +7,15 @@ from networks import blobs
 from results.handmade import made_outcome, made_run
 
 from dfl_unlearn import SimulationConfig, load_topology, simulate
+from dfl_unlearn.reporting.figure_data.influence import (
+    influence_scale_floor,
+    log_spaced_trace_rows,
+)
 from dfl_unlearn.reporting.html.runs import interactive_topology
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data.influence import (
-    influence_scale_floor,
-    log_spaced_trace_rows,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 

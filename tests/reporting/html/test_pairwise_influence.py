@@ -8,12 +8,10 @@ from results.handmade import made_run
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
+from dfl_unlearn.reporting.figure_data import influence_matrix as sources
+from dfl_unlearn.reporting.figure_data.influence_matrix import pairwise_influence
 from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data import influence_matrix as sources
-from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
-    pairwise_influence,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.load_and_save import load_topology

@@ -1,13 +1,13 @@
 import numpy as np
 import pytest
 
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.html.plotly_traces import (
     axis,
     curve,
     error_bars,
     widen_hidden,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
 
 
 @pytest.mark.parametrize(

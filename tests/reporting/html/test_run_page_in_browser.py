@@ -11,9 +11,9 @@ from results.handmade import made_outcome, made_run, three_outcomes
 
 from dfl_unlearn import SimulationConfig, simulate
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.reporting.figure_data import influence_matrix
+from dfl_unlearn.reporting.figure_data.influence import influence_scale_floor
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.figure_data import influence_matrix
-from dfl_unlearn.reporting.results.figure_data.influence import influence_scale_floor
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import track_influence
 

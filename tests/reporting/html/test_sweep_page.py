@@ -21,19 +21,16 @@ from dfl_unlearn.cli import main
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
 from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines, format_axis_values
+from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import (
+    utility_vs_epsilon_panels,
+)
 from dfl_unlearn.reporting.html import result_table
 from dfl_unlearn.reporting.html.sweep import sweep_page
 from dfl_unlearn.reporting.html.sweeps import cases as case_tables
 from dfl_unlearn.reporting.html.sweeps import explorer
 from dfl_unlearn.reporting.plots import plot
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    SweepLines,
-    format_axis_values,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
-    utility_vs_epsilon_panels,
-)
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 GRADIENTS = "cost-gradient-evaluations"

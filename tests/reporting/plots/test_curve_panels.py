@@ -10,7 +10,7 @@ from results.made_sweep import claimed, make_sweep, row
 import dfl_unlearn as dfl
 from dfl_unlearn import SweepView, plot
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
+from dfl_unlearn.reporting.results.method_styles import method_styles
 
 EPSILON, BYTES = "unlearning.0.epsilon", "cost-payload-bytes"
 LEVELS = {"ring": 0.8, "star": 0.7}

@@ -19,6 +19,7 @@ from dfl_unlearn.errors import (
     StoreWriteError,
     UnknownNameError,
 )
+from dfl_unlearn.reporting.figure_data.training import peer_ranges
 from dfl_unlearn.reporting.plots import draw, save_figures
 from dfl_unlearn.reporting.plots._style import escape_label, separate_labels
 from dfl_unlearn.reporting.plots.method_marks import method_bar
@@ -26,7 +27,6 @@ from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import select_snapshot_rows
-from dfl_unlearn.reporting.results.figure_data.training import peer_ranges
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import CURVES, INFLUENCE
 from dfl_unlearn.reporting.scales.layouts import node_positions

@@ -8,11 +8,9 @@ from results.made_sweep import claimed, make_sweep, row
 
 from dfl_unlearn import Sweep, SweepView, plot
 from dfl_unlearn._core.grouping import grouped
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import flat_line_notes
 from dfl_unlearn.reporting.plots.paper.layout import clipped_or_overlapping_labels
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    flat_line_notes,
-)
 
 EPSILON = "unlearning.0.epsilon"
 AXES = {"topology.use": ["ring", "star", "path"], EPSILON: [1.0, 2.0]}

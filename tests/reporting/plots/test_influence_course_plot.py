@@ -12,14 +12,11 @@ from PIL import Image
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting import plots
+from dfl_unlearn.reporting.figure_data.influence_course import CourseOfInfluence, Moment
 from dfl_unlearn.reporting.plots.influence_course_film import CourseFilm
 from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
 from dfl_unlearn.reporting.plots.paper.layout import clipped_or_overlapping_labels
 from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
-from dfl_unlearn.reporting.results.figure_data.influence_course import (
-    CourseOfInfluence,
-    Moment,
-)
 
 INFLUENCE, DISTANCE = "remaining-influence", "twin-parameter-distance"
 LEAVING = dfl.ForgetRequest.whole_peer("ann", departure="leave", round=ARRIVAL)

@@ -11,15 +11,12 @@ from matplotlib.colors import to_hex
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.twin.course import influence_courses
+from dfl_unlearn.reporting.figure_data.influence import SCHEDULE_NOTE, arrival_rounds
 from dfl_unlearn.reporting.html.runs.influence_charts import influence_charts
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.plots.influence_animation import _render_frames
-from dfl_unlearn.reporting.results.figure_data.influence import (
-    SCHEDULE_NOTE,
-    arrival_rounds,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import NO_VALUE
 from dfl_unlearn.reporting.terminal import influence_table_lines

@@ -29,7 +29,7 @@ from dfl_unlearn.reporting.inline_display import DisplayedPath
 from dfl_unlearn.reporting.plots import plot
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.layout import clipped_or_overlapping_labels
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
+from dfl_unlearn.reporting.results.method_styles import method_styles
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import unlearners

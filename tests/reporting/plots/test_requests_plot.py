@@ -8,7 +8,7 @@ from networks import blobs
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
+from dfl_unlearn.reporting.results.method_styles import method_styles
 
 DATA = blobs([14, 9, 11, 8])
 

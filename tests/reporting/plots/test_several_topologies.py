@@ -10,7 +10,7 @@ from results.made_sweep import claimed, make_sweep, row
 
 from dfl_unlearn import Topology, load_topology, plot
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
+from dfl_unlearn.reporting.results.method_styles import method_styles
 from dfl_unlearn.reporting.scales.colours import INFLUENCE
 from dfl_unlearn.reporting.scales.layouts import edge_segments, node_positions
 from dfl_unlearn.tracing.influence_trace import mixing_power

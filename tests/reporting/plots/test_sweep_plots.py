@@ -8,6 +8,7 @@ from matplotlib.colors import to_hex
 from results.made_sweep import claimed, make_sweep, per_peer, row
 
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import choose_axis_scale
 from dfl_unlearn.reporting.plots._style import COLUMN, SMALLEST, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.sweeps import (
@@ -17,10 +18,7 @@ from dfl_unlearn.reporting.plots.sweeps import (
     privacy_utility,
     save_sweep_figures,
 )
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    choose_axis_scale,
-)
+from dfl_unlearn.reporting.results.method_styles import method_styles
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILON = "unlearning.0.epsilon"

@@ -27,11 +27,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.metric_by_round import metric_by_round
+from dfl_unlearn.reporting.figure_data.influence_matrix import pairwise_influence
+from dfl_unlearn.reporting.figure_data.unlearning import unlearning_panels
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
-    pairwise_influence,
-)
-from dfl_unlearn.reporting.results.figure_data.unlearning import unlearning_panels
 
 pytestmark = pytest.mark.long
 PEER = ForgetRequest.whole_peer(1)

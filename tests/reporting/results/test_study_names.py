@@ -11,8 +11,8 @@ from results.made_sweep import make_sweep
 import dfl_unlearn as dfl
 from dfl_unlearn import ForgetRequest, SimulationConfig, benchmark
 from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.benchmark_table import selected_blocks
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.study_names import StudyNames
 
 PLAIN = {"converge": False}  # otherwise the settings depend on the data

@@ -9,9 +9,9 @@ from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.tuning_record import TuningRecord
 from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
 from dfl_unlearn.experiment.sweeps.tune_trials import ProtocolSearch, TuningTrial
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.table_notes import select_notes
 from dfl_unlearn.reporting.results.trial import Trial
 

@@ -1,8 +1,6 @@
 import pytest
 
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
-    axis_display_names,
-)
+from dfl_unlearn.reporting.results.axis_labels import axis_display_names
 
 PLANS = [{"base": {"unlearning": [{"use": u} for u in ("scrub", "rr-du", "rr-du")]}}]
 BOTH = "unlearning.0.epsilon,unlearning.1.epsilon"

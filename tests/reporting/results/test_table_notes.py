@@ -7,6 +7,7 @@ import pytest
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.migrations import upgraded
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.case_notes import (
     CaseNote,
     notes_from_json,
@@ -14,7 +15,6 @@ from dfl_unlearn.reporting.results.case_notes import (
 )
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.reporting.results.missing_results import missing_reason
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.table_notes import select_notes
 from dfl_unlearn.reporting.results.trial import Trial
 

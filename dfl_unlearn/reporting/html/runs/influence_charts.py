@@ -8,6 +8,20 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    Integers,
+    Series,
+    format_hops,
+    horizontal_line,
+)
+from dfl_unlearn.reporting.figure_data.influence import (
+    arrival_rounds,
+    influence_by_peer_and_round,
+    influence_scale_floor,
+    log_spaced_trace_rows,
+    mean_influence_by_hop,
+    network_note,
+)
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.html.plotly_traces import (
     Trace,
@@ -26,22 +40,8 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     influence_colours,
     share_decoding_params,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Integers,
-    Series,
-    format_hops,
-    horizontal_line,
-)
-from dfl_unlearn.reporting.results.figure_data.influence import (
-    arrival_rounds,
-    influence_by_peer_and_round,
-    influence_scale_floor,
-    log_spaced_trace_rows,
-    mean_influence_by_hop,
-    network_note,
-)
-from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.user_selection import InfluenceView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE
 from dfl_unlearn.reporting.scales.ticks import percent
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace

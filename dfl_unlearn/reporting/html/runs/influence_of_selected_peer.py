@@ -14,6 +14,7 @@ import numpy as np
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn.reporting.figure_data.influence_matrix import pairwise_influence
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -25,9 +26,6 @@ from dfl_unlearn.reporting.html.runs import (
     influence_charts,
     interactive_topology,
     training,
-)
-from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
-    pairwise_influence,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.after_requests import REMEDY, inexactly_unlearned_peers

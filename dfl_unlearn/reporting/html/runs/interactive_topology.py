@@ -12,19 +12,19 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import name_of_peer
 from dfl_unlearn._core.wording import truncated
-from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
-from dfl_unlearn.reporting.results.figure_data.influence import (
+from dfl_unlearn.reporting.figure_data.influence import (
     influence_scale_floor,
     log_spaced_trace_rows,
     network_note,
     whole_peer_note,
 )
-from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
+from dfl_unlearn.reporting.figure_data.influence_matrix import (
     PairwiseInfluence,
     first_arrival_rounds,
 )
-from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
+from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly, select_element
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.user_selection import InfluenceView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, NO_VALUE, influence_ticks
 from dfl_unlearn.reporting.scales.layouts import (
     edge_count,

@@ -3,15 +3,15 @@
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.reporting.figure_data.curve_helpers import format_hops
+from dfl_unlearn.reporting.figure_data.pairwise_privacy import (
+    PrivacyByPeer,
+    privacy_by_peer,
+)
 from dfl_unlearn.reporting.html.document import Chart, chart, escape_for_plotly
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     BAR_BELOW,
     coloured_network,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_hops
-from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
-    PrivacyByPeer,
-    privacy_by_peer,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.ticks import axis_ticks

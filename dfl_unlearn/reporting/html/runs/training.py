@@ -8,6 +8,15 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    Series,
+    evenly_spaced_indices,
+)
+from dfl_unlearn.reporting.figure_data.training import (
+    ScoreCurves,
+    consensus_distance_curve,
+    score_curves_on_test_set,
+)
 from dfl_unlearn.reporting.html.document import Chart, chart_row, escape_for_plotly
 from dfl_unlearn.reporting.html.plotly_traces import (
     axis,
@@ -16,15 +25,6 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     marker_trace,
     status_marker,
     widen_hidden,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Series,
-    evenly_spaced_indices,
-)
-from dfl_unlearn.reporting.results.figure_data.training import (
-    ScoreCurves,
-    consensus_distance_curve,
-    score_curves_on_test_set,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 

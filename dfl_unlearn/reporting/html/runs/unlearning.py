@@ -12,6 +12,10 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.correction_dilution import outcome_with_gossip
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats, Integers
+from dfl_unlearn.reporting.figure_data.influence import remaining_metric_of
+from dfl_unlearn.reporting.figure_data.unlearning import PeerPanel, unlearning_panels
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_NAMES,
     has_short_numbers,
@@ -19,15 +23,6 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
 from dfl_unlearn.reporting.plots.correction_dilution import dilution
 from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, filled, render
 from dfl_unlearn.reporting.plots.pictures import pictures
-from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
-    outcome_with_gossip,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
-from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
-from dfl_unlearn.reporting.results.figure_data.unlearning import (
-    PeerPanel,
-    unlearning_panels,
-)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INK, MetricScale, is_dark
 from dfl_unlearn.reporting.scales.layouts import (

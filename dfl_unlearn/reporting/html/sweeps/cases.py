@@ -9,8 +9,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.wording import truncated
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.results.axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.sweep_cases import Case
 
 MOST_CASES = 1000

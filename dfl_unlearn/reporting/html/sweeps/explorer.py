@@ -12,6 +12,15 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.figure_data.curve_helpers import suits_log_axis
+from dfl_unlearn.reporting.figure_data.sweep_data import (
+    UTILITY,
+    Group,
+    SummaryLine,
+    SweepLines,
+    bound_remark,
+    format_axis_values,
+)
 from dfl_unlearn.reporting.html.document import (
     Chart,
     escape_for_plotly,
@@ -32,22 +41,10 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     format_over_seeds,
     menu_row,
 )
+from dfl_unlearn.reporting.results.axis_labels import axis_value_text, chooses_protocol
 from dfl_unlearn.reporting.results.comparison_rows import COSTS, Column
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
-    axis_value_text,
-    chooses_protocol,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    UTILITY,
-    Group,
-    SummaryLine,
-    SweepLines,
-    bound_remark,
-    format_axis_values,
-)
 from dfl_unlearn.reporting.results.influence_notes import mode_words
+from dfl_unlearn.reporting.results.method_styles import method_styles
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 

@@ -6,6 +6,18 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+from dfl_unlearn.reporting.figure_data.curve_layers import MOST_TICKS
+from dfl_unlearn.reporting.figure_data.sweep_data import (
+    SummaryLine,
+    SweepCurve,
+    SweepLines,
+)
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import flat_line_notes
+from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import (
+    PrivacyPanel,
+    epsilon_scale,
+    panels_with_epsilon,
+)
 from dfl_unlearn.reporting.html.document import (
     Chart,
     escape_for_plotly,
@@ -29,21 +41,7 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     menu_row,
 )
 from dfl_unlearn.reporting.results.comparison_rows import Column
-from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    SummaryLine,
-    SweepCurve,
-    SweepLines,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    flat_line_notes,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
-    PrivacyPanel,
-    epsilon_scale,
-    panels_with_epsilon,
-)
+from dfl_unlearn.reporting.results.method_styles import MethodStyle
 from dfl_unlearn.reporting.scales.ticks import tick_labels
 
 _LEGEND_LETTERS = 36  # per line; fits a small screen

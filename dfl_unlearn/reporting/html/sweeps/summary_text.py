@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.certificate import SEES
 from dfl_unlearn.accounting.ledger.entries import Scope
+from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY, SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import PrivacyPanel
 from dfl_unlearn.reporting.html.preferred_protocol import SIGNALS
 from dfl_unlearn.reporting.results.benchmark_table import Block
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import PrivacyPanel
 
 
 def describe_progress(sweep: SweepLines) -> str:

@@ -16,6 +16,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Rectangle
 
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.reporting.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import method_bar
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -39,7 +40,6 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     Column,
     Row,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.scales.colours import GREY, INK
 from dfl_unlearn.unlearning.cost import COST_COLUMNS, TIME
 

@@ -8,6 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.figure_data.sweep_data import MOST_PANELS
 from dfl_unlearn.reporting.plots.paper.figure import (
     panel_grid,
     requested_size_and_font,
@@ -18,7 +19,6 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_height,
     wrap_label,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_data import MOST_PANELS
 from dfl_unlearn.reporting.scales.colours import GREY
 
 

@@ -8,7 +8,7 @@ from matplotlib.colors import to_hex
 from matplotlib.lines import Line2D
 from matplotlib.patches import PathPatch
 
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.overlap import covering_curves
 
 _STRIPE = 4.0  # points

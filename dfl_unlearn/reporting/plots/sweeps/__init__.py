@@ -22,9 +22,6 @@ from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.protocol_comparison import sweep_comparison
 from dfl_unlearn.reporting.plots.recovery import sweep_recovery
 from dfl_unlearn.reporting.plots.requests import sweep_requests
-from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
-    front_against_gap,
-)
 from dfl_unlearn.reporting.plots.sweeps.metric_curves import (
     axis_lines,
     heat,
@@ -32,7 +29,8 @@ from dfl_unlearn.reporting.plots.sweeps.metric_curves import (
     varying_axes,
 )
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
+from dfl_unlearn.reporting.plots.sweeps.spectral_gap import front_against_gap
+from dfl_unlearn.reporting.results.axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _LOG = logging.getLogger(__name__)

@@ -19,6 +19,22 @@ from matplotlib.patches import Patch
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series
+from dfl_unlearn.reporting.figure_data.curve_layers import (
+    AxisScale,
+    CurveLayer,
+    arrange_in_panels,
+    repeats_retraining,
+    split_if_crowded,
+    with_shared_curves_once,
+)
+from dfl_unlearn.reporting.figure_data.spectral_gap import graph_names
+from dfl_unlearn.reporting.figure_data.sweep_data import (
+    MOST_PANELS,
+    SweepCurve,
+    SweepLines,
+    bound_remark,
+)
 from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.method_marks import (
     NO_GUARANTEE,
@@ -46,28 +62,10 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     name_graphs,
     set_up_horizontal_axis,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
-from dfl_unlearn.reporting.results.figure_data.curve_layers import (
-    AxisScale,
-    CurveLayer,
-    arrange_in_panels,
-    repeats_retraining,
-    split_if_crowded,
-    with_shared_curves_once,
-)
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    MOST_PANELS,
-    SweepCurve,
-    SweepLines,
-    bound_remark,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import column_name
-from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
-    graph_names,
-)
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
+from dfl_unlearn.reporting.results.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP
+from dfl_unlearn.reporting.results.sweep_filters import column_name
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 from dfl_unlearn.reporting.scales.ticks import share_limits
 

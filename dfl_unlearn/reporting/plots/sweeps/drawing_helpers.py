@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from matplotlib.axes import Axes
 
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.reporting.figure_data.curve_helpers import suits_log_axis
+from dfl_unlearn.reporting.figure_data.curve_layers import MOST_TICKS, AxisScale
 from dfl_unlearn.reporting.plots._style import number_axis
 from dfl_unlearn.reporting.plots.paper.layout import LINE_NAME
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
@@ -15,10 +17,8 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_width,
     wrap_to_width,
 )
+from dfl_unlearn.reporting.results.axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.comparison_rows import Column
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
-from dfl_unlearn.reporting.results.figure_data.curve_layers import MOST_TICKS, AxisScale
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 from dfl_unlearn.reporting.results.influence_notes import short_mode_words
 from dfl_unlearn.reporting.scales.colours import GREY, PALE
 from dfl_unlearn.reporting.scales.ticks import COUNTS

@@ -11,6 +11,21 @@ from matplotlib.image import AxesImage
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.figure_data.sweep_data import (
+    UTILITY,
+    SweepLines,
+    bound_remark,
+)
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import (
+    HeatGrids,
+    flat_line_notes,
+    heat_map_grids_by_protocol,
+    missing_from_heat_map,
+    overlay_along,
+    protocol_curves_along_axis,
+    shown_lines,
+    varied_along,
+)
 from dfl_unlearn.reporting.plots._style import COLUMN, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
@@ -37,34 +52,19 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     tick_labels,
 )
 from dfl_unlearn.reporting.results import sweep_cases
+from dfl_unlearn.reporting.results.axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
-    UTILITY,
-    SweepLines,
-    bound_remark,
+from dfl_unlearn.reporting.results.influence_notes import (
+    joined_modes,
+    mixed_modes_note,
+    no_arrival_note,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+from dfl_unlearn.reporting.results.sweep_filters import (
     axis_or_dimension,
     column_name,
     overlay_column,
     short_names,
     with_full_names,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    HeatGrids,
-    flat_line_notes,
-    heat_map_grids_by_protocol,
-    missing_from_heat_map,
-    overlay_along,
-    protocol_curves_along_axis,
-    shown_lines,
-    varied_along,
-)
-from dfl_unlearn.reporting.results.influence_notes import (
-    joined_modes,
-    mixed_modes_note,
-    no_arrival_note,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import INFLUENCE, INK, is_dark

@@ -3,25 +3,22 @@
 from matplotlib.figure import Figure
 
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
-from dfl_unlearn.reporting.plots.paper.figure import add_caption
-from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
-from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY, SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    Where,
-    overlay_column,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY, SweepLines
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import (
     flat_line_notes,
     varied_along,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
+from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import (
     MOST_PANELS,
     epsilon_scale,
     overlay_setting,
     panels_with_epsilon,
     utility_vs_epsilon_panels,
 )
+from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
+from dfl_unlearn.reporting.plots.paper.figure import add_caption
+from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
+from dfl_unlearn.reporting.results.sweep_filters import Where, overlay_column
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 

@@ -23,11 +23,11 @@ from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.engine.run_events import request_rounds
 from dfl_unlearn.engine.sample_privacy import bypasses_noise
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
     Series,
     evenly_spaced_indices,
 )
-from dfl_unlearn.reporting.results.figure_data.training import protocols_of
+from dfl_unlearn.reporting.figure_data.training import protocols_of
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 MOST_ROUNDS = 1000

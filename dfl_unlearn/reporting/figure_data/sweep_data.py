@@ -24,27 +24,24 @@ from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
-from dfl_unlearn.reporting.results.cell import Cell
-from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
-from dfl_unlearn.reporting.results.comparison_rows import Column, Row
-from dfl_unlearn.reporting.results.figure_data.method_styles import (
-    MethodStyle,
-    method_styles,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+from dfl_unlearn.reporting.results.axis_labels import (
     axis_value_text,
     protocols_at_plan_index,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+from dfl_unlearn.reporting.results.cell import Cell
+from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
+from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
+from dfl_unlearn.reporting.results.point_results import PointResult
+from dfl_unlearn.reporting.results.row_frames import rows_to_frame
+from dfl_unlearn.reporting.results.sweep_cases import shown
+from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
+from dfl_unlearn.reporting.results.sweep_filters import (
     Where,
     column_name,
     matching,
     with_full_names,
 )
-from dfl_unlearn.reporting.results.point_results import PointResult
-from dfl_unlearn.reporting.results.row_frames import rows_to_frame
-from dfl_unlearn.reporting.results.sweep_cases import shown
-from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 UTILITY = ("test-accuracy", "test-mse", "test-metric", "test-loss")

@@ -7,6 +7,13 @@ from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.curve_helpers import suits_log_axis
+from dfl_unlearn.reporting.figure_data.spectral_gap import (
+    GapPanel,
+    describe_correlations,
+    spectral_gap_panels,
+)
+from dfl_unlearn.reporting.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.plots._style import COLUMN, SHAPES, TWO_COLUMNS, number_axis
 from dfl_unlearn.reporting.plots.method_marks import spread_key
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -27,15 +34,8 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_value_axis,
     mode_column,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
-from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
-from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
-    GapPanel,
-    describe_correlations,
-    spectral_gap_panels,
-)
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, mixed_modes_note
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
 

@@ -6,8 +6,8 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import shortened
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
+from dfl_unlearn.reporting.results.axis_labels import axis_value_text
+from dfl_unlearn.reporting.results.method_styles import is_selected
 from dfl_unlearn.reporting.results.sweep_dimensions import setting_word
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -105,6 +105,9 @@ def matching(
 
     Values are compared as they are shown. If none is shown as the wanted one, those
     are selected that have it among their ``aliases``, as ``ring n=8`` has ``ring``.
+
+    Raises:
+        InvalidArgumentError: If a name or a value is unknown, or nothing passes.
     """
     kept = [True] * len(settings)
     for axis, given in where.items() if settings else ():

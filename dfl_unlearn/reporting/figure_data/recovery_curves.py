@@ -9,22 +9,22 @@ import numpy as np
 
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    Floats,
+    Integers,
+    check_metrics,
+)
 from dfl_unlearn.reporting.results.benchmark_table import (
     BenchmarkTable,
     selected_blocks,
 )
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Floats,
-    Integers,
-    check_metrics,
-)
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.measured_trials import outcome_trial
 from dfl_unlearn.reporting.results.merged_trials import cells_by_round, merge_trials
+from dfl_unlearn.reporting.results.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
 
 METRICS = {

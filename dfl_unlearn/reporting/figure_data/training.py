@@ -15,7 +15,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History, peer_sc
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.run_events import request_rounds
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
     PeerRange,
     Series,
     suits_log_axis,

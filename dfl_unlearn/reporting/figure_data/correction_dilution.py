@@ -7,12 +7,12 @@ import numpy as np
 
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
     Series,
     means_by_hop_distance,
 )
-from dfl_unlearn.reporting.results.figure_data.user_selection import chosen_peer
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.user_selection import chosen_peer
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.correction_dilution import (
     dilution_weights,

@@ -8,16 +8,16 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.evaluation.stream_results import CAPACITY, SERVED
 from dfl_unlearn.evaluation.training_scores import EPSILON
-from dfl_unlearn.reporting.results.comparison_rows import Row
-from dfl_unlearn.reporting.results.figure_data.spent_epsilon import SpentEpsilon
-from dfl_unlearn.reporting.results.figure_data.training import (
+from dfl_unlearn.reporting.figure_data.spent_epsilon import SpentEpsilon
+from dfl_unlearn.reporting.figure_data.training import (
     check_same_score,
     protocols_of,
     scores_after_requests,
     with_unknown_costs,
 )
+from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.stream_trials import merged_steps
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.simulation.trained_run import TrainedRun
 

@@ -7,7 +7,7 @@ from typing import Any, Self, get_args
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer, name_of_peer
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
+from dfl_unlearn.reporting.results.method_styles import is_selected
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import Positions

@@ -9,15 +9,15 @@ import numpy as np
 
 from dfl_unlearn.accounting.guarantee_statement import NO_CLAIM, GuaranteeStatement
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series
 from dfl_unlearn.reporting.results.benchmark_table import (
     BenchmarkTable,
     selected_blocks,
 )
 from dfl_unlearn.reporting.results.best_values import NOISE_FLOOR
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS, Column
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.method_styles import method_of
+from dfl_unlearn.reporting.results.sweep_filters import Where
 
 CHEAPEST = 1e-3
 """Results that cost less are drawn here, since the axis is logarithmic."""

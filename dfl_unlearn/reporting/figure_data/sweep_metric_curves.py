@@ -13,11 +13,9 @@ from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
-from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import varies_epsilon
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats, Series
+from dfl_unlearn.reporting.figure_data.curve_layers import AxisScale, CurveLayer
+from dfl_unlearn.reporting.figure_data.sweep_data import (
     BASELINES,
     UTILITY,
     SummaryLine,
@@ -28,11 +26,10 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     format_axis_values,
     other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    axis_or_dimension,
-    short_names,
-)
+from dfl_unlearn.reporting.results.axis_labels import varies_epsilon
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS, UNSET
+from dfl_unlearn.reporting.results.sweep_filters import axis_or_dimension, short_names
 from dfl_unlearn.reporting.results.table_notes import join_names
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME, INFLUENCE_METRICS
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names

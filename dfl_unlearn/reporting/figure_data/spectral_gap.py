@@ -5,18 +5,16 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.reporting.results.cell import Cell
-from dfl_unlearn.reporting.results.figure_data.curve_layers import CurveLayer
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+from dfl_unlearn.reporting.figure_data.curve_layers import CurveLayer
+from dfl_unlearn.reporting.figure_data.sweep_data import (
     Place,
     SummaryLine,
     SweepLines,
     format_axis_values,
     other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    distinguishing_axes,
-)
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import distinguishing_axes
+from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.sweep_cases import topology_family
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP, PEERS
 

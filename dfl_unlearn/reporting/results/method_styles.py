@@ -86,6 +86,9 @@ def is_selected(
     """Return which labels are among ``wanted``, by themselves or by their method.
 
     ``methods`` holds the labels without their requests, if they name any.
+
+    Raises:
+        InvalidArgumentError: If a wanted name selects nothing.
     """
     names = [
         {label, method, method_of(method)}

@@ -14,14 +14,9 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
-from dfl_unlearn.reporting.results.figure_data.curve_layers import AxisScale, CurveLayer
-from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
-    chooses_protocol,
-    varies_epsilon,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series
+from dfl_unlearn.reporting.figure_data.curve_layers import AxisScale, CurveLayer
+from dfl_unlearn.reporting.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
     SweepCurve,
@@ -29,13 +24,10 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     common_name,
     other_axes,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
-    axis_or_dimension,
-    short_names,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
-    grouped_in_panels,
-)
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import grouped_in_panels
+from dfl_unlearn.reporting.results.axis_labels import chooses_protocol, varies_epsilon
+from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
+from dfl_unlearn.reporting.results.sweep_filters import axis_or_dimension, short_names
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""

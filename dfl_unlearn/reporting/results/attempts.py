@@ -1,4 +1,4 @@
-"""Display names and certificates of the protocols in a sweep's cases."""
+"""The name, certificate and costs of an attempt, in memory or in a sweep's case."""
 
 import logging
 import math

@@ -16,8 +16,8 @@ from dfl_unlearn.evaluation.refutation import (
 )
 from dfl_unlearn.evaluation.twin import controls
 from dfl_unlearn.evaluation.twin.course import influence_courses
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Integers
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.figure_data.curve_helpers import Floats, Integers
+from dfl_unlearn.reporting.results.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
 from dfl_unlearn.tracing.influence_trace import join_rounds, presence
 from dfl_unlearn.unlearning.contracts import note_refutation

@@ -15,16 +15,16 @@ from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metric_by_round import metric_at_all_peers, metric_by_round
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
+    Floats,
+    evenly_spaced_indices,
+)
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.default_attack import (
     CHANCE,
     LOSS_ATTACK,
     REFERENCE_ATTACK,
     attack_for,
-)
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    Floats,
-    evenly_spaced_indices,
 )
 from dfl_unlearn.reporting.results.measured_trials import figure_rows
 from dfl_unlearn.reporting.results.run_view import ResultsView

@@ -8,15 +8,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import (
     Floats,
     Integers,
     Series,
     means_by_hop_distance,
 )
-from dfl_unlearn.reporting.results.figure_data.unlearning import PeerPanel
-from dfl_unlearn.reporting.results.figure_data.user_selection import InfluenceView
+from dfl_unlearn.reporting.figure_data.unlearning import PeerPanel
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.user_selection import InfluenceView
 from dfl_unlearn.simulation.after_requests.light_cone import at_most_one_hop_per_round
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, hops_from_nearest
 from dfl_unlearn.tracing.reach_time_summary import describe_joins

@@ -7,9 +7,8 @@ from typing import Any, Literal
 import numpy as np
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series
-from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
-from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+from dfl_unlearn.reporting.figure_data.curve_helpers import Series
+from dfl_unlearn.reporting.figure_data.sweep_data import (
     MOST_PANELS,
     Group,
     SummaryLine,
@@ -17,6 +16,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     format_axis_values,
 )
+from dfl_unlearn.reporting.results.method_styles import method_of
 
 MOST_TICKS = 10
 """An axis with more values gets round ticks instead."""
