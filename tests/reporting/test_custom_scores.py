@@ -55,7 +55,8 @@ def result(request):
 def test_final_scores_have_the_sign_and_unit_of_the_training_curve(result):
     curves, percent = score_curves_on_test_set(result), result.run.score == "accuracy"
     retrained = result["retrain"].reference.history.accuracy[-1].mean()
-    assert curves.final[-1].mean == pytest.approx(retrained, rel=1e-4)
+    final = plot(result, "accuracy").frame().set_index("name")["mean"]
+    assert final["retrain"] == pytest.approx(retrained, rel=1e-4)
     assert curves.fraction == percent
     axis = plot(result.run, "accuracy-bytes").axes[0].yaxis
     assert ("%" in axis.get_major_formatter()(0.5, 0)) == percent

@@ -125,7 +125,8 @@ def places_of_study(result, tmp_path):
     yield "summary of the study", of_frame(result.view.summary())
     for plot in ("lines", "comparison"):
         figure = dfl.plot(result, plot)
-        yield f"legend of the study's {plot}", legend(figure)
+        cells = (" ".join(text.get_text().split()) for text in figure.axes[0].texts)
+        yield f"words of the study's {plot}", legend(figure) or " ".join(cells)
         yield f"frame of the study's {plot}", of_frame(figure.frame())
 
 

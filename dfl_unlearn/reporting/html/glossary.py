@@ -119,6 +119,18 @@ _TERMS = (
     ),
 )
 
+# Metrics whose docstring summary assumes knowledge of the field.
+_METRICS = {
+    "zrf": "Zero-retrain forgetting: similarity of the predictions on the forget set "
+    "to those of an untrained model (1 is identical). A good value is close to the "
+    "retrained model's.",
+    "mia-loss-auc": "Membership inference: how well a low loss separates the forget "
+    "set from non-members (0.5 is chance).",
+    "mia-tpr-at-1": "Membership inference: true positive rate on the forget set at a "
+    "false positive rate of 1 %.",
+    "epsilon-spent": "The ε of the certificate, if it gives a guarantee.",
+}
+
 
 def glossary_for(text: str) -> Html:
     """Return a glossary of the terms that occur in a text; empty if there are none."""
@@ -135,7 +147,7 @@ def glossary_for(text: str) -> Html:
 
 def describe_metric(name: str) -> str:
     """Return a metric's description; "" if it is not registered."""
-    return metrics.help(name) if name in metrics else ""
+    return _METRICS.get(name) or (metrics.help(name) if name in metrics else "")
 
 
 def metric_definitions(names: Iterable[str]) -> Html:

@@ -112,12 +112,11 @@ def sweep_comparison(
             "sweep with a forget request and protocols"
         )
     check_setting_count(len(blocks))
-    _, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
+    width, _ = width_and_panel_stacking(figure, TWO_COLUMNS)
     printed = table.printed_columns
     usual = [c for start in _USUAL for c in printed if c.metric.startswith(start)]
-    main = [
-        c for c in printed if c in usual[: 2 if narrow else 3] or c.metric == _GRADIENTS
-    ]
+    usual = usual[: max(2, int(width / 2))]
+    main = [c for c in printed if c in usual or c.metric == _GRADIENTS]
     if not usual or blocks[0].rows[0].is_setting:
         main = printed
     columns = _selected(table.columns, metrics) or main

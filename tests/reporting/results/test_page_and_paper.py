@@ -112,7 +112,7 @@ def test_methods_have_the_same_colours_and_only_certified_ones_are_full(view, pa
     assert colours[0] == colours[1] != colours[2]  # two are variants of one protocol
     assert [m["color"] for m in markers] == [colours[0], *["var(--paper)"] * 2]
     for name in ("consensus", "accuracy"):
-        marks = draw(name, view).axes[-1].lines[1:4]
+        marks = draw(name, view).axes[-1].lines[-3:]
         assert [m.get_color() for m in marks] == colours
         assert [m.get_mfc() for m in marks] == [colours[0], "#ffffff", "#ffffff"]
 
