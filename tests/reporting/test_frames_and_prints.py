@@ -33,6 +33,9 @@ def test_a_study_has_the_columns_of_a_comparison(study, tmp_path):
     account = outcome.ledger.to_frame().iloc[0]
     assert (account["peer"], account["claim"]) == (13, "certified")
     assert account["epsilon"] == outcome.ledger.table()[0].epsilon
+    later = dfl.ForgetRequest.samples(13, fraction=0.1)
+    ledger = dfl.unlearn(outcome.as_run(), later, "newton-fisher").ledger
+    assert ledger.to_frame()["unprotected-releases"].unique().tolist() == [0, 1]
 
 
 @pytest.mark.parametrize("metric", ["epsilon", "noise-std", "cost-messages", "peers"])
