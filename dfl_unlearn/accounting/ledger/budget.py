@@ -17,7 +17,11 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterErro
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacyBudget:
-    """Limit on the total privacy loss of each owner to each observer.
+    """Limit on the ε of each account in the ledger, for each observer.
+
+    It refuses a release that would pass the limit. The account of private training
+    covers one sample. ``dp-gossip`` releases nothing and derives the ε of a whole group
+    of samples from that account, so its certificate can exceed the limit.
 
     Attributes:
         epsilon_max: Largest total epsilon, or None for no limit.
