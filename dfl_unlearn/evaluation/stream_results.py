@@ -143,23 +143,26 @@ class StreamResults:
         for count, (own, other) in enumerate(
             zip(stream.steps, retrained, strict=False)
         ):
-            if self._falls_behind(own.scores, other.scores):
+            if self.lagging_score(own.scores, other.scores):
                 return count, False
         count = min(len(stream.steps), len(retrained))
         return count, not (stream.error and count == len(stream.steps))
 
-    def _falls_behind(
-        self, own: Mapping[str, float], retrained: Mapping[str, float]
-    ) -> bool:
+    def lagging_score(
+        self, own: Mapping[str, float], other: Mapping[str, float]
+    ) -> str:
+        """Return the name of the test score if it is clearly behind, or else ""."""
         # Remembering a forgotten class must not make up for a loss on the others.
-        names = "test-accuracy-kept", f"test-{self.score}"
-        name = next(name for name in names if name in retrained)
-        loss = retrained[name] - own.get(name, math.nan)
-        if self.score == "accuracy":
-            return not round(loss, 9) < ACCURACY_DROP
+        name = "test-accuracy-kept"
+        if name not in other:
+            name = f"test-{self.score}"
+        loss = other[name] - own.get(name, math.nan)
         if self.score in ("mse", "loss"):
             loss = -loss
-        return not loss <= RELATIVE_DROP * abs(retrained[name])  # so NaN falls behind
+        keeps_up = loss <= RELATIVE_DROP * abs(other[name])  # so NaN falls behind
+        if self.score == "accuracy":
+            keeps_up = round(loss, 9) < ACCURACY_DROP
+        return "" if keeps_up else name
 
     def write(self, folder: RunFolder) -> None:
         """Store the results in a run folder."""

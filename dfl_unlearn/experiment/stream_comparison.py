@@ -11,11 +11,13 @@ from dfl_unlearn._core.files.atomic_write import make_folder
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.text_table import TextTable
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.stream_results import STREAMS, StreamResults
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.request_streams import StreamPlan, serve_stream
 from dfl_unlearn.experiment.run_unlearning import Refusal
 from dfl_unlearn.experiment.shared_evaluation import shared_stream_reference
+from dfl_unlearn.reporting.inline_display import DisplayedPath
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.merged_trials import (
     merge_trials,
@@ -24,6 +26,7 @@ from dfl_unlearn.reporting.results.merged_trials import (
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
 from dfl_unlearn.reporting.results.rows_as_text import table_columns, text_table
 from dfl_unlearn.reporting.results.stream_trials import (
+    NO_PEERS,
     step_rows,
     steps_to_frame,
     stream_trials,
@@ -122,11 +125,12 @@ class StreamComparison(ExportableTable):
         missing = (Note(f"{name} cannot be measured here.") for name in absent)
         return *missing, *select_notes({"": self._rows})
 
-    def to_frame(self, *, steps: bool = False) -> "pd.DataFrame":
+    def to_frame(self, *, steps: bool = False, peers: bool = False) -> "pd.DataFrame":
         """Return the table, indexed by ``protocol``, or else all steps.
 
         Args:
             steps: Whether to return a row for each protocol and request that it served.
+            peers: Must be False, since a stream keeps only the means over the peers.
 
         Returns:
             The columns of a comparison's frame. The table adds ``capacity``,
@@ -136,13 +140,20 @@ class StreamComparison(ExportableTable):
             - ``protocol``, ``step`` (from 1) and ``round``.
             - ``forget-size`` (of this request) and ``forgotten`` (so far), in samples.
             - ``reference-<metric>``: the reference's scores after the same request.
-            - ``epsilon-spent``: the largest account of a forget set in the ledger. It
-              can exceed ``epsilon``, which covers only the present models, and is
-              infinite unless all guarantees stand.
+            - ``epsilon-spent``: the largest ε of a forget set. That is its account in
+              the ledger, which can exceed ``epsilon``, since that covers only the
+              present models. ``dp-gossip`` charges no account, so it is the ε of its
+              certificate, which no budget limits. It is infinite unless all guarantees
+              stand.
             - ``retained-epsilon``, which is NaN without private training, and
               ``budget-left``, the least ε that is left in any account.
+
+        Raises:
+            InvalidArgumentError: For ``peers``; an outcome's frame has each peer.
         """
-        validate.of_type(bool, steps=steps)
+        validate.of_type(bool, steps=steps, peers=peers)
+        if peers:
+            raise InvalidArgumentError(NO_PEERS)
         if steps:
             return steps_to_frame(step_rows(self.stream_trials), pooled=False)
         metrics = [c.metric for c in table_columns([self._rows], self._columns)]
@@ -158,6 +169,17 @@ class StreamComparison(ExportableTable):
         if path is not None:
             figure.save(path)
         return figure
+
+    def write_report(self, path: str | Path) -> Path:
+        """Write an HTML report with the table and the test score by request."""
+        from dfl_unlearn.reporting.html.streams import stream_page
+
+        page = stream_page(self._text_table(), without_repeated_reference(self._rows))
+        if self.run is not None:  # before its folder is made
+            check_destination(self.run, Path(path))
+        make_folder(Path(path).parent)
+        super()._write(Path(path), page.encode())
+        return DisplayedPath(path)
 
     def _text_table(
         self, metrics: Iterable[str] | None = None, *, printed: bool = False

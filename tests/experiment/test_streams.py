@@ -1,8 +1,10 @@
 """A stream of requests is a user's own loop, scored against retraining."""
 
 import gc
+import json
 import math
 import random
+import re
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
+from reporting.test_printed_is_exported import printed_rows, report_rows
 from sequences.custom_protocols import register
 from sequences.events import requests as generated_requests
 from sequences.settings import REQUESTS, SETTINGS
@@ -178,7 +181,8 @@ def refused():
 def test_a_refusal_ends_only_that_stream(refused):
     table, steps = refused.to_frame(), refused.to_frame(steps=True)
     assert table["requests-served"].dropna().tolist() == [2, 0, 3]
-    assert [str(x).count("PrivacyBudget") for x in table["reason"]] == [0, 0, 1, 1, 0]
+    assert [bool(x) for x in table["reason"]] == [False, False, True, True, False]
+    assert "PrivacyBudgetExceededError" not in str(refused)
     assert table.loc["too dear", "capacity"] == 0
     # Scores and costs after fewer requests would not be comparable.
     assert table.loc["kept", ["test-accuracy", "cost-payload-bytes"]].isna().all()
@@ -216,6 +220,82 @@ def test_the_capacity_is_a_lower_bound_once_the_reference_has_ended():
     assert "reference-ended" in [note.kind for note in result.notes]
     lines = dfl.plot(result).axes[0].lines
     assert [x.get_xdata()[0] for x in lines if x.get_marker() == "x"] == [2]
+
+
+@pytest.mark.long
+def test_a_budget_limits_each_sample_and_its_refusal_is_told_once():
+    run = trained(trainer=PRIVATE, privacy_budget=dfl.PrivacyBudget(epsilon_max=3))
+    stream = [samples(name, [0]) for name in GRAPH]
+    protocols = {
+        "idle": dfl.FineTune(rounds=0),
+        "retrain": "retrain",
+        "dp": "dp-gossip",
+    }
+    result = dfl.compare(run, stream, protocols)
+    steps = result.to_frame(steps=True).query("protocol == 'dp'")
+    # Five samples at five peers have five times the divergence of one.
+    (training,) = run.ledger.entries
+    group = sum([training.curve] * 4, training.curve).to_epsilon(1e-5).epsilon
+    assert steps["epsilon-spent"].iloc[-1] == pytest.approx(group, rel=1e-3)
+    assert group > 3 > run.privacy.epsilon
+    assert result["dp"].ledger.entries == run.ledger.entries
+    np.testing.assert_allclose(steps["budget-left"], 3 - run.privacy.epsilon)
+    notes = {note.kind: note for note in result.notes}
+    assert {"group-epsilon", "missing"} <= notes.keys()
+    assert sum(str(result.refusals[0].error) in note for note in result.notes) == 1
+    assert not notes["weak-forgetting"].advice  # it could only be to retrain
+
+
+@pytest.mark.parametrize("has_reference", [True, False])
+def test_the_notes_tell_of_lost_accuracy_and_weak_forgetting(refused, has_reference):
+    def served(name, test, forget):
+        scores = {"test-accuracy": test, "forget-accuracy": forget}
+        step = replace(refused.results.protocols[-1].steps[0], scores=scores)
+        return Stream(name, name, (step,) * 3)
+
+    results = replace(
+        refused.results,
+        notes=(),
+        sizes=(20, 20, 20),
+        before={"test-accuracy": 0.9, "forget-accuracy": 0.9},
+        reference=served("retrain", 0.8, 0.5) if has_reference else None,
+        protocols=(
+            served("ruins", 0.7, 0.5),
+            served("keeps", 0.9, 0.9),
+            served("matches", 0.79, 0.5),
+        ),
+    )
+    notes = dfl.StreamComparison(results=results).notes
+    expected = [("weak-forgetting", "keeps"), ("lost-accuracy", "ruins")]
+    expected += [("lost-accuracy", "matches")] * (not has_reference)
+    assert [(note.kind, note.split()[0]) for note in notes] == expected
+    assert "70.0 %" in notes[1]
+    assert ("80.0 %" if has_reference else "90.0 %") in notes[1]
+
+
+@pytest.mark.long
+def test_the_report_has_the_printed_table_and_the_steps(refused, tmp_path):
+    path = dfl.write_report(refused, tmp_path / "new" / "stream.html")
+    head, rows = printed_rows(refused)
+    assert report_rows(path) == [head, *rows]
+    text = path.read_text()
+    assert text == refused.write_report(tmp_path / "same.html").read_text()
+    assert "The capacity, in requests, ranges from 0 (" in text
+    chart = json.loads(re.search('id="steps-data">(.*?)</script>', text)[1])
+    _, tuned, retrained = (trace["y"] for trace in chart["data"])
+    steps = refused.to_frame(steps=True).query("protocol == 'tuned'")
+    np.testing.assert_allclose(tuned, steps["test-accuracy"], rtol=1e-4)
+    np.testing.assert_allclose(retrained, steps["reference-test-accuracy"], rtol=1e-4)
+
+
+def test_the_remedy_for_a_frame_by_peer_works(refused):
+    with pytest.raises(
+        InvalidArgumentError, match=r"\[protocol\].to_frame\(peers=True"
+    ):
+        refused.to_frame(peers=True)
+    by_peer = refused["tuned"].to_frame(peers=True)["test-accuracy"]
+    mean = refused.to_frame().loc["tuned", "test-accuracy"]
+    assert by_peer.mean() == pytest.approx(mean)
 
 
 def test_a_guarantee_that_a_later_request_ends_no_longer_stands():

@@ -276,9 +276,13 @@ def _level_curves(
     for line in lines:
         own = [x for x in numbers if line.setting[x] != panel[x] and x not in by]
         name = _name_without(sweep, line, axis, [*by, *own])
-        words = filter(
-            None, (name, f"{line.setting[axis] or 'no'} {sweep.axis_name(axis)}")
+        # A protocol chooses other unset options itself, but not an ε.
+        lack = (
+            UNSET
+            if line.setting[axis] and not varies_epsilon(sweep.path(axis))
+            else "no"
         )
+        words = filter(None, (name, f"{lack} {sweep.axis_name(axis)}"))
         yield SweepCurve(", ".join(words), (), (line,), world)
 
 

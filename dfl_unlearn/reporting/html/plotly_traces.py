@@ -16,7 +16,7 @@ from dfl_unlearn.reporting.results.method_styles import (
     fill_opacity,
 )
 from dfl_unlearn.reporting.scales.overlap import covering_curves
-from dfl_unlearn.reporting.scales.ticks import axis_ticks, share_limits
+from dfl_unlearn.reporting.scales.ticks import axis_ticks, share_limits, spread_ends
 
 Trace = dict[str, Any]
 
@@ -74,12 +74,12 @@ def extent(data: Sequence[Trace], along: str) -> Floats:
     return ends[np.isfinite(ends)]
 
 
-def error_bars(means: Any, spreads: Any, colour: str, unit: str = "") -> dict[str, Any]:
-    """Return bars of one standard deviation; those of a share end at 0 and 1."""
+def error_bars(
+    means: Any, spreads: Any, colour: str, unit: str = "", requests: Any = math.inf
+) -> dict[str, Any]:
+    """Return bars of one standard deviation, as ``spread_ends`` limits them."""
     mean, spread = (np.array(x, dtype=np.float64) for x in (means, spreads))
-    ends = np.array([mean - spread, mean + spread])
-    if unit == "fraction":
-        ends = ends.clip(*share_limits(mean.min(), mean.max()))
+    ends = spread_ends(mean, spread, unit, requests)
     below, above = round_for_json(mean - ends[0]), round_for_json(ends[1] - mean)
     style = {"color": colour, "thickness": 0.9, "width": 2}
     return {"array": above, "arrayminus": below, **style}

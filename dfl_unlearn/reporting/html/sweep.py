@@ -7,7 +7,7 @@ status. A result without a guarantee never looks like a certified one.
 
 import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from dfl_unlearn.reporting.html.glossary import PRIVACY
 from dfl_unlearn.reporting.html.preferred_protocol import recommendation
 from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.result_table import result_table
+from dfl_unlearn.reporting.html.streams import steps_section
 from dfl_unlearn.reporting.html.sweeps.cases import cases_section, truncate_message
 from dfl_unlearn.reporting.html.sweeps.explorer import explorer_chart
 from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import (
@@ -40,6 +41,7 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
+from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, without_ids
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -69,6 +71,7 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
         if privacy or observers
         else Html(),
         h.section("Figures", *figures) if figures else Html(),
+        steps_section(_named_rows(table)),
         recovery_section(recovery_of_sweep(table)),
         _configuration_section(view),
         cases_section(sweep, folder),
@@ -78,6 +81,14 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     )
     script = read_asset("sweep.js")
     return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
+
+
+def _named_rows(table: BenchmarkTable) -> list[tuple[str, Sequence[Row]]]:
+    """Return each setting's rows, with the shortest name that tells it from others."""
+    blocks = side_by_side(table.blocks)
+    names = [block.words[0] for block in blocks]
+    is_enough = all(names) and len(set(names)) == len(names)
+    return [(x.words[0] if is_enough else x.title, x.rows) for x in blocks]
 
 
 def _header(sweep: SweepLines, table: BenchmarkTable) -> Html:
@@ -91,7 +102,11 @@ def _header(sweep: SweepLines, table: BenchmarkTable) -> Html:
     title = f"Sweep {sweep.view.name}"
     blocks, parts = side_by_side(table.blocks), []
     has_results = any(row.runs for block in blocks for row in block.rows)
-    lead = describe_range(blocks) if has_results else "No case has results yet."
+    lead = (
+        describe_range(_named_rows(table))
+        if has_results
+        else "No case has results yet."
+    )
     if blocks:
         printed = table._text_table(printed=True)
         printed = replace(printed, notes=[*map(truncate_message, printed.notes)])

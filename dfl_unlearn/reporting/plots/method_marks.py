@@ -89,13 +89,17 @@ def guarantee_keys(claims: Iterable[GuaranteeStatement]) -> list[Line2D]:
     ]
 
 
-def spread_key(counts: Iterable[int], unit: str = "seed") -> Line2D:
+def spread_key(
+    counts: Iterable[int], unit: str = "seed", *, band: bool = False
+) -> Line2D:
     """Return a legend entry that says what a point and its error bar or band are."""
     counts = list(counts)
     label = format_seeds(counts, unit)
     if max(counts) == 1:
         return Line2D([], [], linestyle="", label=label)
     look: Any = {"linestyle": "", "marker": "|", "markersize": 8, "color": GREY}
+    if band:
+        look = {"linewidth": 6, "solid_capstyle": "butt", "color": GREY, "alpha": 0.3}
     return Line2D([], [], label=f"mean ± SD, {label}", **look)
 
 

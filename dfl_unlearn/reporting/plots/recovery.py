@@ -113,7 +113,8 @@ def draw_recovery(
             axes.set_ylabel(names[k].replace("-class ", "-class\n"))
     add_height(figure, scale_length_to_font(0.2))
     seeds = [line.seeds for panel in shown for line in panel.lines]
-    spread = [spread_key(seeds)] if max(seeds) > 1 else []
+    band = any(map(_has_bands, shown))
+    spread = [spread_key(seeds, band=band)] if max(seeds) > 1 else []
     legend_below(figure, [*keys.values(), *spread])
     add_caption(figure, "Scores after each recovery round.", ROUND_ZERO, SUBSAMPLED)
     if any(panel.omits_classes for panel in shown):
@@ -123,7 +124,6 @@ def draw_recovery(
 
 def _draw_panel(axes: Axes, panel: RecoveryPanel) -> list[Line2D]:
     keys, end = [], panel.last_round
-    bands = sum(len(line.rounds) > 1 for line in panel.lines) <= _MOST_BANDS
     for k, line in enumerate(panel.lines):
         look: dict[str, Any] = method_marker(line.style, line.claim, 4.2)
         look["label"] = escape_without_truncating(
@@ -143,7 +143,7 @@ def _draw_panel(axes: Axes, panel: RecoveryPanel) -> list[Line2D]:
         top = 3 if line.claim.holds else 2
         keys += axes.plot(x, y, markevery=marks, zorder=top, **look)
         low, high = (y - spread).clip(0, 1), (y + spread).clip(0, 1)
-        if spread.any() and bands and not flat:
+        if spread.any() and _has_bands(panel) and not flat:
             axes.fill_between(x, low, high, color=look["color"], alpha=0.14, lw=0)
         elif spread.any():
             ends = (x[marks], low[marks], high[marks])
@@ -155,3 +155,7 @@ def _draw_panel(axes: Axes, panel: RecoveryPanel) -> list[Line2D]:
     number_axis(axes, "x", "integer")
     axes.grid(axis="y")
     return keys
+
+
+def _has_bands(panel: RecoveryPanel) -> bool:
+    return 0 < sum(len(line.rounds) > 1 for line in panel.lines) <= _MOST_BANDS

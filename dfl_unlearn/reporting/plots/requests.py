@@ -47,12 +47,13 @@ from dfl_unlearn.reporting.results.benchmark_table import (
     selected_blocks,
 )
 from dfl_unlearn.reporting.results.cell import NO_VALUE
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Column
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Column, Row
 from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styles
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import INK
+from dfl_unlearn.reporting.scales.ticks import spread_ends
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 _RETAINED = "retained-epsilon"
@@ -144,13 +145,16 @@ def draw_steps(
     ends = [n for x in curves for n in (len(x.rows), *x.refused)]
     last = max(2, *ends)  # an axis needs two ticks
     columns[0][0].set_xlim(1 - 0.05 * last, 1.05 * last)
-    legend_below(figure, _keys(curves, styles))
+    legend_below(figure, _keys(curves, metrics, styles))
     add_caption(
         figure,
         "Each value holds directly after its request. Costs are the totals of the "
         "requests so far, without training; a cost of zero is not drawn. The ε is "
-        "that of the largest account.",
+        "the largest of any forget set.",
     )
+    is_marked = any(curve.behind or curve.refused for curve in curves)
+    if is_marked and any(row.runs > 1 for row in rows):
+        add_caption(figure, "The marks of all seeds stand on the mean curve.")
     keep_rows(figure, lambda: _frame_rows(settings, metrics))
 
 
@@ -218,7 +222,7 @@ def _draw_metric(
             every = max(1, math.ceil(len(steps) / _MOST_MARKERS))
             axes.plot(steps, height_of(mean), markevery=(k % every, every), **look)
             if (spread > 0).any():
-                band = steps, mean - spread, mean + spread
+                band = steps, *spread_ends(mean, spread, column.unit)
                 axes.fill_between(*band, color=look["color"], alpha=0.14, linewidth=0)
         if metric not in (EPSILON, _RETAINED):
             number_axis(axes, "y", column.unit)
@@ -255,20 +259,31 @@ def _mark_ends(
 
 
 def _keys(
-    curves: Sequence[RequestCurve], styles: Mapping[str, MethodStyle]
+    curves: Sequence[RequestCurve],
+    metrics: Sequence[str],
+    styles: Mapping[str, MethodStyle],
 ) -> list[Line2D]:
+    drawn = [curve for curve in curves if curve.rows and curve.method]
+    rows = [row for curve in drawn for row in curve.rows]
+    seeds = [count for row in rows for x in metrics if (count := _runs(row, x))]
+    whose = " in a seed" * any(row.runs > 1 for row in rows)
     keys = [
         Line2D([], [], label=escape_without_truncating(name), **_look(curve, styles))
         for name, curve in {curve.name: curve for curve in curves}.items()
     ]
     if any(curve.behind for curve in curves):
-        keys.append(Line2D([], [], label="fell behind", color=INK, **_BEHIND))
+        keys.append(Line2D([], [], label=f"fell behind{whose}", color=INK, **_BEHIND))
     if any(curve.refused for curve in curves):
-        keys.append(Line2D([], [], label="refused", color=INK, **_REFUSED))
-    drawn = [curve for curve in curves if curve.rows and curve.method]
+        keys.append(Line2D([], [], label=f"refused{whose}", color=INK, **_REFUSED))
     keys += guarantee_keys(curve.rows[-1].statement for curve in drawn)
-    seeds = [row.runs for curve in drawn for row in curve.rows]
-    return keys + ([spread_key(seeds)] if max(seeds, default=1) > 1 else [])
+    return keys + ([spread_key(seeds, band=True)] if whose and seeds else [])
+
+
+def _runs(row: Row, metric: str) -> int:
+    """Return the number of runs that a point covers; an infinite ε counts too."""
+    if metric in (EPSILON, _RETAINED):
+        return row.runs
+    return row.cells.get(metric, NO_VALUE).count
 
 
 def _frame_rows(
@@ -280,4 +295,5 @@ def _frame_rows(
             for step, (row, mean, spread) in enumerate(points, 1):
                 place = {"setting": setting, "series": curve.name, "step": step}
                 values = {"metric": metric, "mean": mean, "spread": spread}
-                yield place | values | {"runs": row.runs, "claim": row.statement}
+                runs = _runs(row, metric)
+                yield place | values | {"runs": runs, "claim": row.statement}

@@ -183,6 +183,11 @@ def draw_topologies(
     influence_colorbar(figure, grid.bar, network, grid.key, uniform=alike)
     shown_peer = whose.replace(r"\$", "$") or " of the circled peer"
     add_caption(figure, f"The influence{shown_peer} in selected rounds. {SHARE}")
+    add_caption(
+        figure,
+        "The spread is the effective number of peers that hold it: the exponential of "
+        "the entropy of their fractions.",
+    )
     for name, view in views.items():
         if change := network_note(traces[name], view.topology.labels):
             add_caption(figure, f"{name}: {change}" if several else change)

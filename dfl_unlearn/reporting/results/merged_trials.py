@@ -159,8 +159,12 @@ def _facts_and_preparation(trial: Trial) -> dict[str, float]:
 
 
 def _cells(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
-    """Return the cell of each quantity that some of the runs have."""
-    return {name: Cell.of(values, name) for name, values in _by_metric(runs).items()}
+    """Return the cell of each quantity that some run has; its total counts all runs."""
+    runs = list(runs)
+    return {
+        name: Cell.of([run.get(name, math.nan) for run in runs], name)
+        for name in _by_metric(runs)
+    }
 
 
 def _all_agree(values: Sequence[float]) -> bool:

@@ -11,6 +11,8 @@ MISSING = "missing"
 """The kind of the note on missing results."""
 ENDED = "stream-ended"
 """The kind of the reason why a protocol did not serve a whole stream."""
+REFERENCE_ENDED = "reference-ended"
+"""The kind of the note on a stream that the reference did not serve to its end."""
 NOT_RUN = Note("not run yet", "not-run")
 _REFUSALS = (
     errors.MissingNeedError,

@@ -19,30 +19,42 @@ from dfl_unlearn.evaluation.stream_results import (
     StreamResults,
 )
 from dfl_unlearn.reporting.results.attempts import Attempt
-from dfl_unlearn.reporting.results.comparison_rows import Row
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
+from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.reporting.results.merged_trials import merge_trials, reference_row
-from dfl_unlearn.reporting.results.missing_results import ENDED
+from dfl_unlearn.reporting.results.missing_results import (
+    ENDED,
+    REFERENCE_ENDED,
+    missing_reason,
+)
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
 from dfl_unlearn.reporting.results.table_notes import with_judged_forgetting
 from dfl_unlearn.reporting.results.trial import Measurement, StreamSteps, Trial
+from dfl_unlearn.unlearning.summary.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.summary.outcome_frame import FORGET_SIZE
 
 if TYPE_CHECKING:
     import pandas as pd
 
 T = TypeVar("T", bound=Trial)
+NO_PEERS = (
+    "peers: must be False for a stream, got True; it keeps only the means over the "
+    "peers. For each peer's scores after the last request, call "
+    "compare(run, stream, protocol)[protocol].to_frame(peers=True)"
+)
 
 
 def stream_trials(results: StreamResults, blank: T) -> Iterator[T]:
     """Yield each protocol's trial, with the other fields of ``blank``."""
     count, notes = len(results.sizes), results.notes
     blank = replace(blank, request_id="stream", named=results.named)
+    units = {**results.units, CAPACITY: "requests", SERVED: "requests"}
     retrained: tuple[Trial, ...] = ()
     if results.reference is not None:
         retrained = tuple(_steps(results, results.reference, blank))
         if results.reference.error:
             text = f"The reference {_reason(results.reference)}"
-            notes = (*notes, Note(text, "reference-ended"))
+            notes = (*notes, Note(text, REFERENCE_ENDED))
     for stream in results.protocols:
         steps = tuple(_steps(results, stream, blank))
         capacity, is_lower_bound = results.capacity(stream)
@@ -57,6 +69,11 @@ def stream_trials(results: StreamResults, blank: T) -> Iterator[T]:
         if len(retrained) == count:
             scores["reference"] = retrained[-1].scores["after"]
         claim = attempt.claim if attempt else ""
+        found = [*_lost_accuracy(results, stream), *_outside_the_budget(stream)]
+        found = with_judged_forgetting(
+            found, stream.name, claim, scores, sum(results.sizes)
+        )
+        is_lower_bound &= bool(results.reference)
         yield replace(
             blank,
             method=stream.name,
@@ -64,16 +81,16 @@ def stream_trials(results: StreamResults, blank: T) -> Iterator[T]:
             scores=scores,
             measurements={
                 (world, name): Measurement(
-                    "", results.units.get(name, ""), "", (), (), np.empty(0)
+                    "", units.get(name, ""), "", (), (), np.empty(0)
                 )
                 for world, own in scores.items()
                 for name in own
             },
             facts={FORGET_SIZE: sum(results.sizes) / count},
-            notes=tuple(with_judged_forgetting((), stream.name, claim, scores)),
+            notes=tuple(found),
             setting_notes=notes,
             reason=_reason(stream) if stream.error else "",
-            stream=StreamSteps(steps, retrained, is_lower_bound and bool(retrained)),
+            stream=StreamSteps(steps, retrained, is_lower_bound, count),
         )
 
 
@@ -105,9 +122,43 @@ def _steps(results: StreamResults, stream: Stream, blank: Trial) -> Iterator[Tri
 
 
 def _reason(stream: Stream) -> Note:
-    number = len(stream.steps) + 1
-    text = f"stopped at request {number}: {stream.error}: {stream.message}"
-    return Note(text, ENDED)
+    why = missing_reason(stream.error, stream.message, crashed=stream.crashed).advice
+    return Note(f"stopped at request {len(stream.steps) + 1}{why}", ENDED)
+
+
+def _lost_accuracy(results: StreamResults, stream: Stream) -> Iterator[Note]:
+    """Compare the last step with the reference's, or else with the trained run."""
+    number = len(stream.steps)
+    retrained = results.reference.steps if results.reference else ()
+    if 0 < number <= len(retrained):
+        other, against = retrained[number - 1].scores, "whereas retraining gives {}"
+    elif number == len(results.sizes) and stream.label != "retrain":
+        other = results.before
+        against = "against {} before the first; the removed data may explain that"
+    else:
+        return
+    own = stream.steps[-1].scores
+    column = Column.of(f"test-{results.score}", "")
+    if column.metric in other and (name := results.lagging_score(own, other)):
+        title = column.title + " on the retained classes" * (name == KEPT)
+        yield Note(
+            f"{stream.name} lost accuracy: after request {number}, the peers' mean "
+            f"{title} is {column.format_value(own.get(name))}, "
+            f"{against.format(column.format_value(other[name]))}.",
+            LOST_ACCURACY,
+        )
+
+
+def _outside_the_budget(stream: Stream) -> Iterator[Note]:
+    """Yield why a group's ε can pass the budget, if there is one."""
+    last = stream.steps[-1] if stream.steps else None
+    if last and stream.label == "dp-gossip" and math.isfinite(last.budget_left):
+        yield Note(
+            f"The ε of {stream.name} covers all forgotten samples as one group, and "
+            "follows from the noise of training. The budget limits the retained ε, "
+            "which covers one sample, so the group's ε can exceed it.",
+            "group-epsilon",
+        )
 
 
 def merged_steps(runs: Sequence[Sequence[Trial]]) -> list[Row]:

@@ -29,7 +29,12 @@ from dfl_unlearn.reporting.results.influence_notes import (
     no_arrival_note,
 )
 from dfl_unlearn.reporting.results.merged_trials import reference_row
-from dfl_unlearn.reporting.results.missing_results import MISSING, NOT_RUN, missing_note
+from dfl_unlearn.reporting.results.missing_results import (
+    MISSING,
+    NOT_RUN,
+    REFERENCE_ENDED,
+    missing_note,
+)
 from dfl_unlearn.reporting.results.trial import Trial, Worlds
 from dfl_unlearn.simulation.training.learning_check import NOT_LEARNED
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
@@ -81,7 +86,11 @@ def select_notes(settings: Mapping[str, Sequence[Row]]) -> tuple[Note, ...]:
 
 
 def with_judged_forgetting(
-    notes: Sequence[Note], method: str, claim: str, scores: Worlds
+    notes: Sequence[Note],
+    method: str,
+    claim: str,
+    scores: Worlds,
+    samples: float = math.inf,
 ) -> list[Note]:
     """Judge forgetting by mean scores; a note on an owner stays if they hide it."""
     judged = forgetting_note(
@@ -90,6 +99,7 @@ def with_judged_forgetting(
         before=scores.get("before", {}),
         after=scores.get("after", {}),
         retrained=scores.get("reference", {}),
+        samples=samples,
         label=method.partition(" ")[0],
     )
     replaced = (WEAK_FORGETTING, AT_OWNER) if judged else (WEAK_FORGETTING,)
@@ -147,7 +157,11 @@ def _notes_of_setting(rows: Sequence[Row]) -> Iterator[tuple[str, Note]]:
     shared: dict[tuple[int, str], list[Note]] = {}
     for trial in (trial for row in tried for trial in row.trials):
         shared.setdefault(trial.run, []).extend(trial.setting_notes)
-    yield from (("", note) for note in _over_runs(shared))
+    common = _over_runs(shared)
+    cannot_retrain = any(note.kind == REFERENCE_ENDED for note in common)
+    if any(row.protocol == "retrain" and row.reason for row in tried):  # it says why
+        common = [note for note in common if note.kind != REFERENCE_ENDED]
+    yield from (("", note) for note in common)
     yield from (("", note) for note in _dependence_notes(tried))
     means = {row.method: row.scores for row in rows}
     retrained = means.get("retrained") or means.get("retrain", {})
@@ -158,6 +172,11 @@ def _notes_of_setting(rows: Sequence[Row]) -> Iterator[tuple[str, Note]]:
         if row.runs > 1:  # the table shows means, so the note must describe these
             scores = references | {"after": row.scores}
             notes = with_judged_forgetting(notes, row.method, row.claim, scores)
+        if cannot_retrain:  # which is what the advice on forgetting asks for
+            notes = [
+                Note(note.short, note.kind) if note.kind == WEAK_FORGETTING else note
+                for note in notes
+            ]
         if row.reason and (row.runs or row.reason is not NOT_RUN):
             notes.append(missing_note(row.method, row.reason, row.runs))
         yield from ((row.method, note) for note in notes)

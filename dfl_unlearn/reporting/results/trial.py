@@ -55,6 +55,7 @@ class StreamSteps(NamedTuple):
     steps: Sequence["Trial"]
     reference: Sequence["Trial"]
     is_lower_bound: bool
+    length: int  # the number of requests, served or not
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,7 +9,14 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
 COUNTS = ("bytes", "gradients", "messages")
+_NEVER_NEGATIVE = (
+    *COUNTS,
+    *("hops", "numbers", "peers", "requests", "rounds", "samples", "seconds", "steps"),
+)
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _ROUND = (1, 2, 5)
 _SLACK = 1e-9  # keeps a tick at the very end of an axis despite rounding
@@ -67,6 +74,22 @@ def share_limits(least: float, greatest: float) -> tuple[float, float]:
     These are 0 and 1, unless the data pass them, as a difference or a ratio can.
     """
     return -math.inf if least < -_SLACK else 0, math.inf if greatest > 1 + 1e-6 else 1
+
+
+def spread_ends(
+    mean: ArrayLike, spread: ArrayLike, unit: str, requests: ArrayLike = math.inf
+) -> NDArray[np.float64]:
+    """Return the lower and the upper ends of bars or bands, within the unit's range.
+
+    A number of requests cannot pass ``requests``, the length of its stream.
+    """
+    mean = np.asarray(mean, dtype=np.float64)
+    ends = np.array([np.subtract(mean, spread), np.add(mean, spread)])
+    if unit == "fraction":
+        known = mean[np.isfinite(mean)]
+        return ends.clip(*share_limits(known.min(initial=0), known.max(initial=1)))
+    least = 0 if unit in _NEVER_NEGATIVE else -math.inf
+    return np.clip(ends, least, np.asarray(requests if unit == "requests" else np.inf))
 
 
 def _densest(choices: Iterable[list[float]], most: int) -> list[float]:

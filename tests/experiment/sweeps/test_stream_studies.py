@@ -2,7 +2,9 @@
 
 import itertools
 import json
+import re
 
+import numpy as np
 import pandas as pd
 import pytest
 from file_faults import survivors
@@ -88,7 +90,7 @@ def test_a_study_has_the_steps_of_its_comparisons(counted):
     pd.testing.assert_frame_equal(own[frame.columns], frame, check_dtype=False)
     table = counted[0].to_frame().query("method == 'newton-fisher epsilon=4.0'")
     assert table["capacity"].tolist() == [0, 0]
-    assert all("PrivacyBudgetExceededError" in reason for reason in table["reason"])
+    assert all("at request 1" in x and "budget" in x for x in table["reason"])
     assert "parameter-distance" in table
 
 
@@ -102,7 +104,9 @@ def test_the_capacity_is_plotted_against_any_axis(counted, axis):
 def test_a_study_is_printed_reported_and_drawn_with_bands(counted, tmp_path):
     result = counted[0]
     assert "at least" in str(result)
-    assert "capacity" in result.write_report(tmp_path / "report.html").read_text()
+    report = result.write_report(tmp_path / "report.html").read_text()
+    assert "The capacity, in requests, ranges from 0 " in report
+    assert 'id="steps-data"' in report
     figure = dfl.plot(result, "requests", size="column")
     drawn = figure.frame().query("metric == 'test-accuracy' and series != 'retrained'")
     steps = result.to_frame(steps=True)
@@ -112,6 +116,72 @@ def test_a_study_is_printed_reported_and_drawn_with_bands(counted, tmp_path):
     assert drawn["setting"].unique().tolist() == ["request=small", "request=large"]
     with pytest.raises(InvalidArgumentError, match="peers: must be False"):
         result.to_frame(peers=True)
+
+
+def test_the_figure_requests_has_the_stored_values(counted):
+    result, stored = counted[0], {}
+    for case in result.view.cases:
+        results = json.loads((case.folder / "streams.json").read_text())
+        (stream,), size = results["protocols"], len(results["sizes"])
+        for number, step in enumerate(stream["steps"], 1):
+            key = (
+                "request=" + ("small" if size == 3 else "large"),
+                stream["label"],
+                number,
+            )
+            stored.setdefault(key, []).append(float(step["scores"]["forget-accuracy"]))
+    frame = dfl.plot(result, "requests", metrics=["forget-accuracy"]).frame()
+    points = frame.query("series != 'retrained'").to_dict("records")
+    assert len(points) == len(stored)
+    for point in points:
+        values = stored[point["setting"], point["series"].split()[0], point["step"]]
+        expected = np.mean(values), np.std(values, ddof=1), len(values)
+        assert (point["mean"], point["spread"], point["runs"]) == pytest.approx(
+            expected
+        )
+
+
+@pytest.fixture(scope="module")
+def uneven(tmp_path_factory):
+    """Return a study in which only seed 0 falls behind, and only it loses a class."""
+    folder = tmp_path_factory.mktemp("uneven")
+    options = {"request": [STREAMS["small"]], "protocols": dfl.FineTune(rounds=1)}
+    result = dfl.benchmark(
+        ["path", "ring"], DATA, rounds=3, seeds=[0, 1], folder=folder, **options
+    )
+    for case in result.view.cases:
+        results = json.loads((case.folder / "streams.json").read_text())
+        for step in results["protocols"][0]["steps"]:
+            step["scores"]["test-accuracy-kept"] = repr(float(case.seed))
+            step["scores"] |= {} if case.seed else {"test-accuracy-gone": "0.25"}
+        (case.folder / "streams.json").write_text(json.dumps(results))
+    return dfl.BenchmarkResult.of(folder)
+
+
+def test_a_mean_says_how_many_runs_it_covers(uneven):
+    assert "25.0 (1/2)" in str(uneven)
+    row = uneven.to_frame().query("method == 'fine-tune'").iloc[0]
+    assert (row["runs"], row["test-accuracy-gone-count"]) == (2, 1)
+    figure = dfl.plot(uneven, "requests", metrics=["test-accuracy-gone"])
+    assert {*figure.frame().dropna(subset="mean")["runs"]} == {1}
+    assert (
+        "only 1 of 2 runs"
+        in dfl.plot(uneven, "lines", metric="test-accuracy-gone").caption
+    )
+
+
+def test_a_censored_capacity_has_a_range_and_bars_within_the_stream(uneven, tmp_path):
+    assert "at least 1.5 (0 to 3+)" in str(uneven)
+    figure = dfl.plot(uneven, "lines", metric="capacity")
+    (bars,) = figure.axes[0].containers
+    assert [line[:, 1].tolist() for line in bars[2][0].get_segments()] == [[0, 3]] * 2
+    assert "requests served before" in figure.caption
+    report = uneven.write_report(tmp_path / "report.html").read_text()
+    explorer = json.loads(re.search('id="explorer-data">(.*?)</script>', report)[1])
+    values = explorer["extra"]["metrics"][0]["worlds"]["0"]["values"]
+    assert [*values.values()] == [
+        [1.5, 1.5, 1.5, "at least 1.5 (0 to 3+), 2 seeds"]
+    ] * 2
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import Any
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.row_names import number_repeated_names
+from dfl_unlearn.evaluation.stream_results import CAPACITY
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.figure_data.sweep_data import (
@@ -113,8 +114,8 @@ def _first_choice(metrics: list[str], axes: list[str]) -> tuple[int, int]:
 
 
 def _menu_order(metric: str) -> tuple[bool, bool, str]:
-    """Put the test score first, and the costs last."""
-    return metric not in UTILITY, metric.startswith("cost-"), metric
+    """Put the capacity and the test score first, and the costs last."""
+    return metric not in (CAPACITY, *UTILITY), metric.startswith("cost-"), metric
 
 
 def _metric(
@@ -130,12 +131,14 @@ def _metric(
     name += bound_remark(lines)
     worlds, traces = {}, []
     for place, (world, when) in enumerate(_WORLDS.items()):
-        cells = {numbers[x.group]: x.worlds[world] for x in lines if world in x.worlds}
-        if not cells:
+        own = [line for line in lines if world in line.worlds]
+        if not (cells := {numbers[x.group]: x.worlds[world] for x in own}):
             continue
         means = round_for_json([cell.mean for cell in cells.values()], 6)
-        bars = error_bars(means, [cell.std for cell in cells.values()], "", column.unit)
-        texts = (format_over_seeds(cell, column) for cell in cells.values())
+        spreads = [cell.std for cell in cells.values()]
+        lengths = [line.row.stream_length for line in own]
+        bars = error_bars(means, spreads, "", column.unit, lengths)
+        texts = (format_over_seeds(x.worlds[world], column, x.row) for x in own)
         values = zip(means, bars["arrayminus"], bars["array"], texts, strict=True)
         ends = (f(cell.mean for cell in cells.values()) for f in (min, max))
         alt = f"{name}, {when}: from {' to '.join(map(column.format_value, ends))}."

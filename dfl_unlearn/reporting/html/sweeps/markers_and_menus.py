@@ -6,16 +6,19 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.evaluation.stream_results import CAPACITY
 from dfl_unlearn.reporting.html.document import select_element
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
-from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 
 
-def format_over_seeds(value: Cell, column: Column) -> str:
+def format_over_seeds(value: Cell, column: Column, row: Row | None = None) -> str:
     """Format a mean with its standard deviation and its number of seeds."""
     text = column.format_value(value.mean)
-    if value.spread is not None:
+    if row and column.metric == CAPACITY:
+        text = row.text(column)
+    elif value.spread is not None:
         text += f" ± {column.format_deviation(value.spread, value.mean)}"
     return f"{text}, {counted(value.count, 'seed')}"
 

@@ -1,17 +1,19 @@
 """Short verbal summary of a sweep, limited to what its tables show."""
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.accounting.certificate import SEES
 from dfl_unlearn.accounting.ledger.entries import Scope
+from dfl_unlearn.evaluation.stream_results import CAPACITY, SERVED
 from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY, SweepLines
 from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import PrivacyPanel
 from dfl_unlearn.reporting.html.preferred_protocol import SIGNALS
-from dfl_unlearn.reporting.results.benchmark_table import Block
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
+from dfl_unlearn.reporting.results.cell import NO_VALUE
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Column, Row
+
+_OF_STREAMS = {CAPACITY: "capacity, in requests,", SERVED: "number of requests served"}
 
 
 def describe_progress(sweep: SweepLines) -> str:
@@ -57,26 +59,40 @@ def different_observers_warning(sweep: SweepLines) -> str:
     return f"The guarantees hold against different observers: {words}."
 
 
-def describe_range(blocks: Sequence[Block]) -> str:
-    """Name the ends of the range of what is not forgotten, or else of the score."""
+def describe_range(settings: Sequence[tuple[str, Sequence[Row]]]) -> str:
+    """Name the ends of the range of the table's first result, or else of the score.
+
+    That result is a capacity, or what is not forgotten, and every run must have it.
+    """
     rows = [
-        (row, block) for block in blocks for row in block.rows if row.world == "after"
+        (row, f", {title}" * (len(settings) > 1))
+        for title, own in settings
+        for row in own
+        if row.world == "after" and row.runs
     ]
-    metric = next(
-        (m for m in (*SIGNALS, *UTILITY) if any(m in row.scores for row, _ in rows)), ""
-    )
-    scored = [
-        pair for pair in rows if math.isfinite(pair[0].scores.get(metric, math.nan))
-    ]
+    measured = {metric for row, _ in rows for metric in row.cells}
+    metric = next((m for m in (CAPACITY, SERVED, *SIGNALS) if m in measured), "")
+    if not all(_has_all_runs(row, metric) for row, _ in rows):
+        metric = next((m for m in UTILITY if m in measured), "")
+    scored = [pair for pair in rows if _has_all_runs(pair[0], metric)]
     if not scored:
         return ""
-    scored.sort(key=lambda pair: pair[0].scores[metric])
     column = COLUMNS[metric]
+    scored.sort(key=lambda x: (x[0].scores[metric], x[0].is_lower_bound(column)))
     low, high = (
-        f"{column.format_value(row.scores[metric])} "
-        f"({row.name}{f', {block.words[0] or block.title}' if blocks[1:] else ''})"
-        for row, block in (scored[0], scored[-1])
+        f"{_mean(row, column)} ({row.name}{where})"
+        for row, where in (scored[0], scored[-1])
     )
     when = "" if scored[0][0].is_training else " after unlearning"
     span = f"is {low}" if low == high else f"ranges from {low} to {high}"
-    return f"The {column.title}{when} {span}."
+    return f"The {_OF_STREAMS.get(metric, column.title + when)} {span}."
+
+
+def _has_all_runs(row: Row, metric: str) -> bool:
+    return row.cells.get(metric, NO_VALUE).count == row.runs
+
+
+def _mean(row: Row, column: Column) -> str:
+    if row.is_lower_bound(column):
+        return row.text(column)
+    return column.format_value(row.scores[column.metric])

@@ -188,12 +188,13 @@ class _TablePainter:
         ]
         titles[-1] = wrap_label(columns[-1].title, step - self._gap, self._small)
         self._draw_header(starts, [*titles, "" if self.narrow else "guarantee"])
-        scored = any(column.metric in rows[0].cells for column in columns)
+        metrics, above = {column.metric for column in columns}, "after"
         for k, row in enumerate(rows):
-            if not scored and row.world != "after":
+            if row.world != "after" and metrics.isdisjoint(row.cells):
                 continue
-            if scored and k and row.world == "after" != rows[k - 1].world:
+            if row.world == "after" != above:
                 self._draw_horizontal_rule(0.3)
+            above = row.world
             self.y += self._air
             if not row.runs:
                 self._write(

@@ -67,7 +67,7 @@ from dfl_unlearn.reporting.results.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 from dfl_unlearn.reporting.results.sweep_filters import column_name
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
-from dfl_unlearn.reporting.scales.ticks import share_limits
+from dfl_unlearn.reporting.scales.ticks import spread_ends
 
 _OVERLAID = (
     ("circle", "-"),
@@ -152,7 +152,11 @@ def draw_curve_panels(
     add_height(figure, math.ceil(count / columns) * max(above))
     add_height(figure, below + scale_length_to_font(0.2))
     seeds = (value.count for curve in curves for value in curve.values)
-    keys = [*painter.value_keys.values(), *painter.keys.values(), spread_key(seeds)]
+    keys = [
+        *painter.value_keys.values(),
+        *painter.keys.values(),
+        spread_key(seeds, band=bands),
+    ]
     legend_below(figure, keys)
     keep_rows(figure, lambda: (r for one in layers for r in _rows(sweep, one, scale)))
     return grid
@@ -331,12 +335,9 @@ class _Painter:
 
 
 def _spread_ends(curve: SweepCurve, mean: Any, spread: Any) -> tuple[Any, Any]:
-    """Return the ends of error bars, which for a share stay within its range."""
-    low, high = mean - spread, mean + spread
-    if curve.lines[0].unit != "fraction":
-        return low, high
-    least, greatest = share_limits(np.min(mean), np.max(mean))
-    return np.clip(low, least, mean), np.clip(high, mean, greatest)
+    longest = max(line.row.stream_length for line in curve.lines)
+    low, high = spread_ends(mean, spread, curve.lines[0].unit, longest)
+    return np.minimum(low, mean), np.maximum(high, mean)
 
 
 def _rows(sweep: SweepLines, layer: CurveLayer, scale: AxisScale) -> Rows:

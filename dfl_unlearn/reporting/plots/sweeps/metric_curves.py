@@ -11,6 +11,7 @@ from matplotlib.image import AxesImage
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.stream_results import CAPACITY
 from dfl_unlearn.reporting.figure_data.sweep_data import (
     UTILITY,
     SweepLines,
@@ -53,7 +54,7 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
 )
 from dfl_unlearn.reporting.results import sweep_cases
 from dfl_unlearn.reporting.results.axis_labels import chooses_protocol
-from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, REFERENCES, Column
 from dfl_unlearn.reporting.results.influence_notes import (
     joined_modes,
     mixed_modes_note,
@@ -128,6 +129,14 @@ def _add_caption(
     missing = sum(line.missing_seeds for line in lines) * (metric == FRONT_TIME)
     late = no_arrival_note(missing, sum(len(line.row.attempts) for line in lines))
     add_caption(figure, f"{name} against {over}.", mixed, late, *sweep.caveats(lines))
+    if metric == CAPACITY:
+        add_caption(figure, f"The capacity counts the {COLUMNS[metric].meaning}.")
+    cells = (line.worlds[world] for line in lines if world in line.worlds)
+    partial = [(cell.count, cell.total) for cell in cells if cell.count < cell.total]
+    if partial and not missing:
+        add_caption(
+            figure, "Some means cover only {} of {} runs.".format(*min(partial))
+        )
     remark = ""
     if missing:
         remark = "lower bound"

@@ -38,6 +38,7 @@ from dfl_unlearn.reporting.results.influence_notes import joined_modes, mixed_mo
 from dfl_unlearn.reporting.results.sweep_filters import Where
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.scales.colours import CURVES, GREY, INK
+from dfl_unlearn.reporting.scales.ticks import spread_ends
 
 _PALETTE = (*CURVES, "#8c6d31", "#7f3c8d", INK)
 _FILLS = ("full", "none", "left", "right", "top", "bottom")
@@ -98,7 +99,10 @@ def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -
         for point in panel.points:
             x, y = point.gap, point.value
             look = mark(point.family, point.peers, point.setting)
-            axes.errorbar(x.mean, y.mean, y.spread, x.spread, elinewidth=0.7, **look)
+            # Rounds and peers are never negative, and a gap is at most 1.
+            up = abs(spread_ends([y.mean], y.spread or 0, "rounds") - y.mean)
+            across = abs(spread_ends([x.mean], x.spread or 0, "fraction") - x.mean)
+            axes.errorbar(x.mean, y.mean, up, across, elinewidth=0.7, **look)
         if suits_log_axis([point.gap.mean for point in points]):
             axes.set_xscale("log")
         number_axis(axes, "x")

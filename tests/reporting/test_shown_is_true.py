@@ -1,0 +1,69 @@
+"""Headlines, bars and labels claim no more than the runs show."""
+
+import math
+
+import pytest
+from networks import blobs
+
+import dfl_unlearn as dfl
+from dfl_unlearn.reporting.html.sweeps.summary_text import describe_range
+from dfl_unlearn.reporting.results.merged_trials import merge_trials
+from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.reporting.scales.ticks import spread_ends
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+DATA = blobs([14, 9, 21])
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [
+        ({}, "test accuracy after unlearning is 80.0 %"),
+        ({"test-accuracy-gone": math.nan}, "test accuracy after unlearning is 80.0 %"),
+        ({"test-accuracy-gone": 0.4}, "class accuracy after unlearning is 30.0 %"),
+    ],
+)
+def test_a_headline_uses_a_column_that_every_run_has(second, expected):
+    runs = (
+        {"test-accuracy": 0.7, "test-accuracy-gone": 0.2},
+        {"test-accuracy": 0.9} | second,
+    )
+    trials = [
+        Trial(method="ours", seed=seed, request_id="r0", scores={"after": scores})
+        for seed, scores in enumerate(runs)
+    ]
+    assert expected in describe_range([("", merge_trials(trials))])
+
+
+@pytest.mark.parametrize(
+    ("mean", "unit", "expected"),
+    [
+        (0.5, "fraction", [0, 1]),
+        (-0.5, "fraction", [-5.5, 1]),
+        (3.5, "requests", [0, 7]),
+        (3.5, "bytes", [0, 8.5]),
+        (3.5, "", [-1.5, 8.5]),
+    ],
+)
+def test_a_bar_stays_within_the_range_of_its_unit(mean, unit, expected):
+    assert spread_ends(mean, 5, unit, requests=7).tolist() == expected
+
+
+@pytest.mark.long
+def test_a_figure_calls_an_unset_epsilon_none():
+    protocols = [dfl.FineTune(rounds=1), *(dfl.NewtonFisher(epsilon=x) for x in (1, 2))]
+    request = dfl.ForgetRequest.samples(1, [0])
+    result = dfl.benchmark("path", DATA, request=request, protocols=protocols, rounds=2)
+    series = dfl.plot(result, "lines", axis="epsilon").frame()["series"]
+    assert "fine-tune, no epsilon" in set(series)
+
+
+@pytest.mark.long
+def test_the_figure_comparison_has_no_empty_row():
+    run = dfl.simulate("path", DATA, "logistic", rounds=2)
+    metrics = ["remaining-influence"]
+    request = dfl.ForgetRequest.whole_peer(0)
+    result = dfl.compare(run, request, dfl.FineTune(rounds=1), metrics=metrics)
+    texts = {text.get_text() for text in result.plot(metrics=metrics).axes[0].texts}
+    assert texts & {"before", "retrained"} == {"before"}
