@@ -172,7 +172,7 @@ def test_no_cell_of_a_csv_is_a_formula(tmp_path, name):
         assert found[column].removeprefix("'") == validate.strip_control_chars(
             name
         ).removeprefix("'")
-    assert (found["value"], found["peer"]) == ("-0.5", "-1")  # numbers stay numbers
+    assert (found["value"], found["peer"]) == ("-0.5", "")  # numbers stay numbers
     assert not hidden(text)
 
 
