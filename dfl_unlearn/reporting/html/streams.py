@@ -7,6 +7,7 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.text_table import TextTable
 from dfl_unlearn.accounting.certificate import certificate_limitations
+from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.figure_data.curve_helpers import (
     format_seeds,
     label_with_guarantee,
@@ -51,13 +52,12 @@ def stream_page(printed: TextTable, rows: Sequence[Row]) -> str:
     title = printed.sections[0][0]
     lead = h.tag("p", describe_range([("", rows)]), class_="lead")
     issued = (x.certificate for row in rows for x in row.attempts if x.certificate)
-    modes = sorted({one.noise_mode for one in issued} or {"simulated"})
+    modes: set[NoiseMode] = {one.noise_mode for one in issued} or {"simulated"}
+    limits = h.bullet_list(certificate_limitations(*sorted(modes)))
     body = h.join(
         h.tag("header", h.tag("h1", title), lead, result_table(printed, [rows])),
         steps_section([("", rows)]),
-        h.section(
-            "What this does not prove", h.bullet_list(certificate_limitations(*modes))
-        ),
+        h.section("What this does not prove", limits),
         footer(),
         between="\n",
     )

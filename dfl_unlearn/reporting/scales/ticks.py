@@ -89,7 +89,8 @@ def spread_ends(
         known = mean[np.isfinite(mean)]
         return ends.clip(*share_limits(known.min(initial=0), known.max(initial=1)))
     least = 0 if unit in _NEVER_NEGATIVE else -math.inf
-    return np.clip(ends, least, np.asarray(requests if unit == "requests" else np.inf))
+    greatest = np.asarray(requests if unit == "requests" else math.inf)
+    return np.asarray(ends.clip(least, greatest))
 
 
 def _densest(choices: Iterable[list[float]], most: int) -> list[float]:
