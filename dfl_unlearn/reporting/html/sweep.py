@@ -40,6 +40,7 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
     epsilon_was_swept,
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
+from dfl_unlearn.reporting.results.axis_labels import axis_display_names
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, without_ids
@@ -124,8 +125,9 @@ def _configuration_section(view: SweepView) -> Html:
     parts: list[Html] = []
     names = number_repeated_names([plan["name"] for plan in view.plans])
     for name, plan in zip(names, view.plans, strict=True):
+        axes = axis_display_names(list(plan["axes"]), [plan])
         facts = {
-            "Varied": "; ".join(plan["axes"]) or "nothing",
+            "Varied": "; ".join(axes) or "nothing",
             "Seeds": ", ".join(map(str, plan["seeds"])),
         }
         if len(names) > 1:
