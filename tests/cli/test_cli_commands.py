@@ -120,19 +120,20 @@ def demo_columns(text):
 
 
 @pytest.mark.browser
-def test_the_network_is_on_the_first_screen_of_the_demo_s_report(finished):
+def test_the_result_is_on_the_first_screen_of_the_demo_s_report(finished):
     with launched() as browser, opened(browser, finished / "demo/report.html") as page:
         assert page.tab.viewport_size == {"width": 1280, "height": 800}
-        box = page.tab.locator("#network").bounding_box()
+        box = page.tab.locator("header").bounding_box()
         assert box["y"] + box["height"] <= 800
-        # The widest guarantee must fit beside this table's nine columns.
+        # The widest guarantee must fit beside the columns that stay unfolded.
         badge = json.dumps(
             guarantee_badge(GuaranteeStatement.of_status("certified_conditional"))
         )
-        page.js(f"document.querySelector('.comparison .badge').outerHTML = {badge}")
-        table = page.tab.locator(".comparison .scroll").first
+        page.js(f"document.querySelector('.results .badge').outerHTML = {badge}")
+        table = page.tab.locator(".results .scroll").first
         for width in (1100, 1200, 1250, 1280):
             page.tab.set_viewport_size({"width": width, "height": 800})
+            page.tab.evaluate("new Promise(requestAnimationFrame)")  # columns fold
             assert table.evaluate("e => e.scrollWidth - e.clientWidth") == 0, width
 
 

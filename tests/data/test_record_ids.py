@@ -100,7 +100,8 @@ def test_ids_survive_erasure_deleted_samples_and_a_join(tmp_path):
     rest = load([rows[~np.isin(rows, [7, 30])] for rows in ROWS])
     run = load_run(run.folder, data=rest)
     assert run.data.ids[run.data.keep].tolist() == rest.ids.tolist()
-    run.join((X[8:10], Y[8:10]), neighbors=[0], ids=["new", "person-11"])
+    ids = {"ids": ["new", "person-11"], "forgotten_ids": ["person-07", "person-30"]}
+    run.join((X[8:10], Y[8:10]), neighbors=[0], **ids)
     assert named_inputs(load_run(run.folder, data=rest).data, "person-11") == [3, 9]
 
 
