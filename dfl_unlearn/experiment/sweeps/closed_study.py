@@ -38,7 +38,7 @@ def refuse_to_extend(root: Path, wish: str) -> NoReturn:
     version = version_name(read_sweep_plan(root)["algorithms"])
     raise ConfigMismatchError(
         f"{root}: must have been begun by the present algorithms to {wish}, got a "
-        f"study of version {version}; run this call in a new folder, and read the "
+        f"sweep of version {version}; run this call in a new folder, and read the "
         "stored results with BenchmarkResult.of(folder) or dfl-unlearn report, or use "
         f"version {LAST_TO_REPEAT}"
     )

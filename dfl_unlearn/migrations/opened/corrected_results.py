@@ -419,7 +419,7 @@ def with_correction_notes(trial: T, folder: Path, record: Mapping[str, Any]) -> 
             origin = f"These results are from version {_format_version(version)}"
         elif correction.step in steps:
             last = _format_version(correction.last)
-            origin = f"This study keeps the steps of version {last}"
+            origin = f"This sweep keeps the steps of version {last}"
         else:
             continue
         if not correction.applies(result):

@@ -333,7 +333,7 @@ class SweepLines:
         cases = self.view.cases
         if lacking := [case for case in cases if case.refused or case.error]:
             yield (
-                "Results that were refused or failed are not drawn. The study has such "
+                "Results that were refused or failed are not drawn. The sweep has such "
                 f"results in {len(lacking):,} of {counted(len(cases), 'case')}, and "
                 "its table gives the reasons."
             )

@@ -36,12 +36,12 @@ def mixed_modes_note(modes: Iterable[str]) -> str:
     if UNRECORDED in cell:
         return (
             "These values do not say whether influence was measured or estimated, so "
-            "they may mix modes; repeat the study in a new folder."
+            "they may mix modes; repeat the sweep in a new folder."
         )
     if is_mixed(cell):
         return (
             f"These values mix modes of influence ({cell}), which are not comparable; "
-            "repeat the study in a new folder, with one mode as its option influence."
+            "repeat the sweep in a new folder, with one mode as its option influence."
         )
     return ""
 
