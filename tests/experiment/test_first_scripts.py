@@ -160,7 +160,7 @@ def test_a_crowded_comparison_breaks_no_word_of_a_title(run):
     request = ForgetRequest.class_(1)
     result = compare(run, request, ["newton-fisher"], metrics=metrics)
     texts = [text.get_text() for text in plot(result, "comparison").axes[0].texts]
-    assert "evaluations" in " ".join(texts).split()
+    assert {"gradients", "distance", "guarantee"} <= set(" ".join(texts).split())
 
 
 def test_a_dictionary_names_the_rows(run):
