@@ -20,6 +20,7 @@ from dfl_unlearn._core.dataclass_parsing import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DflUnlearnError, NumericalError
+from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
@@ -60,8 +61,8 @@ def value_of(name, annotation):
 
 @st.composite
 def attempts(draw):
-    """A protocol's name, up to three of its fields, and a request."""
-    name = draw(st.sampled_from(unlearners.names()))
+    """A built-in protocol's name, up to three of its fields, and a request."""
+    name = draw(st.sampled_from(sorted(set(unlearners.names()) - ADDED_NAMES)))
     known = declared_settings(unlearners.get(name))
     chosen = draw(st.lists(st.sampled_from(sorted(known)), max_size=3, unique=True))
     fields = {key: draw(value_of(key, known[key].annotation)) for key in chosen}
