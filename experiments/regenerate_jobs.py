@@ -78,17 +78,6 @@ TWO_FORGET_SETS = overrides(settings=["class", "backdoor"])
 LUNE = ("network.lune_only=true",)
 PRETRAINED = ("model", "revision", "answer_tokens")
 UNSUPPORTED = ("UnsupportedRequestError:", "UnsupportedModelError:")
-HEADLINE = overrides(
-    topologies=["random-regular"],
-    requests=["backdoor"],
-    protocols=[
-        *("retrain", "fast-retrain", "short-retrain", "newton-fisher", "wu2026"),
-        *("rr-du", "lamri2026", "dual-optim", "manif-smc", "fine-tune", "fed-osd"),
-    ],
-    budgets=[],
-    rate_factors=[2.0, 4.0],  # the best ones in unlearning_benchmark_mnist
-    jobs=1,
-)
 JOBS = (
     job(
         "audit_grid",
@@ -337,15 +326,6 @@ JOBS = (
         expected_errors=(*UNSUPPORTED, "MissingInputError: model: must have features"),
         small=overrides(seeds=[1, 2], rounds=20, peers=7),
         whole=("models", "topologies", "requests", "protocols"),
-    ),
-    job(
-        "unlearning_benchmark_headline",
-        "means.csv",
-        "seeds=seeds.csv",
-        script="unlearning_benchmark.py",
-        calls=(("data=mnist", *HEADLINE),),
-        small=overrides(seeds=[1, 2], rounds=20, peers=7),
-        whole=("models", "topologies", "requests", "protocols", "budgets"),
     ),
     job(
         "vlm_siu",

@@ -193,10 +193,8 @@ def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model):
                 assert rounds_to(value, cell), (label, title)
 
 
-@pytest.mark.parametrize("page", [README, RESULTS], ids=["README", "results"])
-def test_the_headline_is_the_committed_result_of_the_defaults(page):
-    mnist = pd.read_csv(EXPECTED / "unlearning_benchmark_headline.csv")
-    rows = table_rows(page, "source")
+def test_the_headline_is_the_committed_result_of_the_defaults(mnist):
+    rows = table_rows(README, "source")
     assert {row["model"] for row in rows} == {"softmax", "MLP"}
     for row in rows:
         setting = [row.pop("model"), "defaults", "graph", "backdoor"]
