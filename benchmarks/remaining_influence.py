@@ -53,7 +53,7 @@ def measure(scenario: Scenario, seed: int, *, arrival: bool) -> list[dict[str, A
         protocols = ON_ARRIVAL
         rounds = [round(share * last) for share in ARRIVALS]
     began = time.process_time()
-    run = simulate(**arguments, seed=0)
+    run = simulate(**arguments)
     rows, measuring = [], 0.0
     for arrives in rounds:
         dated = replace(request, round=arrives)
