@@ -1,4 +1,4 @@
-"""Protocols that fit a model anew regularize as the run's weight decay did."""
+"""Protocols that fit a model from scratch regularize as the run's weight decay did."""
 
 import pytest
 from torch import nn
