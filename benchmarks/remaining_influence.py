@@ -8,7 +8,8 @@ The setting is the README's: 32 non-IID peers on a 4-regular graph hold all imag
 one of them forgets those with a backdoor. Some baselines are measured too. The cost is
 the CPU time of all metrics for all protocols, divided by that of one ``simulate`` and
 one ``unlearn`` per protocol. With ``--arrival``, the request arrives early, in the
-middle and late, and training runs to its end.
+middle and late, and training runs to its end. That writes a table in percent, like
+``expected/remaining_influence_by_round.csv``.
 """
 
 import argparse
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+from tables import write_table
 
 from dfl_unlearn import FineTune, simulate, unlearn
 from dfl_unlearn.data.reuse import reusing_data
@@ -103,6 +105,12 @@ def main() -> None:
     by_protocol = pd.DataFrame(rows).groupby(["model", "protocol", "round"], sort=False)
     summary = by_protocol[list(AGAINST_TWIN)].agg(["mean", "min", "max"])
     print(summary.to_string(float_format="{:.4g}".format))
+    if options.arrival:
+        shares = [name for name in AGAINST_TWIN if not name.endswith("distance")]
+        percent = 100 * summary[shares].drop("(before)", level="protocol")
+        percent.columns = ["-".join(key).removesuffix("-mean") for key in percent]
+        records = percent.reset_index().to_dict("records")
+        write_table("remaining_influence_by_round", records)
 
 
 if __name__ == "__main__":
