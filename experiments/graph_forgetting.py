@@ -2,6 +2,7 @@
 
     DFL_UNLEARN_DATA=... python experiments/graph_forgetting.py
     python experiments/graph_forgetting.py --preset quick      # karate club, seconds
+    python experiments/graph_forgetting.py 'graphs=["pubmed"]' # needs its features
 
 A share of all training nodes gets wrong labels, and one request withdraws them. With
 ``random`` errors, any nodes get any other class. With ``marked`` errors, nodes get
@@ -34,7 +35,7 @@ from dfl_unlearn.rng import RngTree
 class Settings:
     """The graphs, the training of a GCN, and the ``share`` of mislabelled nodes."""
 
-    graphs: tuple[str, ...] = ("cora", "citeseer", "pubmed")
+    graphs: tuple[str, ...] = ("cora", "citeseer")
     errors: tuple[str, ...] = ("random", "marked")
     seeds: tuple[int, ...] = (51, 52, 53)
     protocols: tuple[str, ...] = (
