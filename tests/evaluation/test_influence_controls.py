@@ -3,6 +3,7 @@
 from dataclasses import dataclass, replace
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from dated_requests import DATA, KINDS, TUNING, at_peers, trained
@@ -108,6 +109,38 @@ def test_the_floor_is_what_the_next_float_alone_gives():
 def test_the_floor_of_a_dated_request_changes_the_models_of_its_round():
     table = evaluate(unlearn(trained(), DATED, Scaling(amplified=0.5)), FLOOR)
     assert at_peers(table, FLOOR).min() > 1
+
+
+@pytest.mark.parametrize("protocol", ["fed-eraser", "fed-recovery", "pdudt"])
+def test_a_protocol_that_replays_training_has_a_share_but_no_floor(protocol):
+    outcome = unlearn(trained(), PEER, protocol)
+    twin = twin_outcome(outcome)
+    before = (trained().state.params - twin.run.state.params).norm(dim=1)
+    after = (outcome.state.params - twin.state.params).norm(dim=1)
+    table = evaluate(outcome, [INFLUENCE, FLOOR])
+    np.testing.assert_allclose(at_peers(table, INFLUENCE), after / before.mean())
+    assert np.isnan(at_peers(table, FLOOR)).all()
+
+
+def test_the_prediction_distance_of_a_table_has_the_units_of_its_target():
+    x, noise = np.random.default_rng(0).normal(size=(2, 60))
+    sites = np.repeat(["c", "a", "b"], [30, 10, 20])
+    rows = pd.DataFrame({"site": sites, "x": x, "cost": 1000 * (x + noise / 2)})
+    data = dfl.PeerData.from_table(rows, label="cost", peer="site")
+    run = dfl.simulate("path", data, "linear", rounds=6, seed=0)
+    outcome = unlearn(run, dfl.ForgetRequest.whole_peer("a"), TUNING)
+    inputs = data.local("a").inputs
+    with torch.no_grad():
+        ours, theirs = (
+            data.preprocessing.original_targets(
+                each.module("b", preprocess=False)(inputs).flatten()
+            )
+            for each in (run, twin_outcome(outcome).run)
+        )
+    name = "twin-prediction-distance"
+    found = at_peers(evaluate(outcome, name), name, "before")
+    expected = float((ours - theirs).abs().mean())
+    assert found[run.topology.peer_index("b")] == pytest.approx(expected, rel=1e-4)
 
 
 def test_a_stable_protocol_gets_only_the_general_line_and_the_named_rows():

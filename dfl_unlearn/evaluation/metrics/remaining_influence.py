@@ -17,10 +17,16 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from dfl_unlearn.data.target_units import error_unit
 from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.scoring.inference import row_blocks
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
-from dfl_unlearn.errors import NumericalError, RefusedError, UnsupportedRequestError
+from dfl_unlearn.errors import (
+    NumericalError,
+    RefusedError,
+    ReplayDivergedError,
+    UnsupportedRequestError,
+)
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.metrics import measures, metrics
@@ -98,7 +104,8 @@ def influence_rounding_floor(view: EvaluationView) -> Tensor:
     The protocol is repeated with the same samples and noise, after every nonzero
     parameter has moved to the next float. This part of a value says nothing about the
     forget set. It is a lower bound, since a larger change can grow further. It is 0,
-    without a repetition, if no influence remains, and NaN if the repetition fails.
+    without a repetition, if no influence remains, and NaN if the repetition fails. A
+    protocol that replays training, such as ``fed-eraser``, rejects the moved weights.
     """
     return _floor(view, _PARAMETERS)
 
@@ -123,7 +130,7 @@ def twin_prediction_distance(view: EvaluationView) -> Tensor:
     """Distance to the twin's predictions for the forgotten inputs.
 
     It is the mean total variation between the predicted probabilities, in [0, 1]. For
-    a regression it is the mean absolute difference.
+    a regression it is the mean absolute difference, in the units of the given targets.
     """
     return _distances(view, _PREDICTIONS, relative=False)
 
@@ -180,7 +187,7 @@ def _rounding_distances(view: EvaluationView) -> Tensor:
         if _all_distances(view)[1, _PARAMETERS].any():
             try:
                 distances = _between(view, with_other_rounding(view.outcome))
-            except (NumericalError, RefusedError):
+            except (NumericalError, RefusedError, ReplayDivergedError):
                 distances.fill_(torch.nan)
         remembered[_REMEMBERED_FLOORS] = distances
     return remembered[_REMEMBERED_FLOORS]
@@ -219,12 +226,12 @@ def _between_predictions(view: EvaluationView, theirs: Tensor) -> Tensor:
     inputs, classes = view.rows("forget").inputs, view.data.num_classes
     predictors = [LogitPredictor(view.model, x) for x in (view.state.params, theirs)]
     outputs = max(1, classes) * max(1, view.data.label_columns)
-    total = torch.zeros(view.n, dtype=torch.float64)
+    total, unit = torch.zeros(view.n, dtype=torch.float64), error_unit(view.data)
     for rows in row_blocks(len(inputs), view.n, outputs):
         one, other = (predict(inputs[rows]).double().cpu() for predict in predictors)
         if classes:  # the total variation is half the L1 distance
             apart = (one.softmax(-1) - other.softmax(-1)).abs().sum(-1) / 2
         else:
-            apart = (one - other).abs()
+            apart = (one - other).abs() * (1 if unit is None else unit.to(one))
         total += mean_over_labels(apart).sum(1)
     return total / len(inputs)
