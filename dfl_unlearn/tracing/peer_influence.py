@@ -5,7 +5,6 @@ is the derivative of the plain loop ``train`` in ``tests/oracles/training.py``.
 """
 
 import logging
-from dataclasses import replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
@@ -19,7 +18,7 @@ from dfl_unlearn.tracing.influence_trace import (
     Horizon,
     InfluenceMode,
     InfluenceTrace,
-    with_network_changes,
+    with_network,
 )
 from dfl_unlearn.tracing.recent_traces import remembered_influence
 
@@ -50,7 +49,8 @@ def influence(
     ``norm_bound`` needs a model that is convex, also under any clipping, and does not
     support ``peer_weighting="updates"``. Neither it nor ``exact`` is available with
     Byzantine peers, ``local_layers``, Flower clients or a custom synchronous trainer.
-    After a peer has joined, ``exact`` needs ``d-sgd``. Where ``exact`` is not
+    ``exact`` also excludes clipping, optimizers other than SGD, and delays in
+    synchronous training. After a peer has joined, it needs ``d-sgd``. Where it is not
     available, the default is ``leave_out``.
 
     The default is ``exact`` for linear models and MLPs, where closed forms make it take
@@ -115,8 +115,7 @@ def influence(
             "unlearning; %s",
             REMEDY,
         )
-    trace = with_network_changes(trace, run)
-    return replace(trace, labels=run.topology.labels, topology=run.topology)
+    return with_network(trace, run)
 
 
 def refuse_request_as_peer(peer: object) -> None:

@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 from networks import blobs
 
-from dfl_unlearn import SimulationConfig, load_topology, simulate
+from dfl_unlearn import SimulationConfig, load_topology, plot, simulate
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnknownPeerError
+from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 from dfl_unlearn.tracing.influence_trace import mixing_power
 from dfl_unlearn.tracing.peer_influence import influence
 
@@ -56,6 +57,20 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
         with pytest.raises(UnknownPeerError, match=message):
             influence(run, wrong)
+
+
+def test_the_further_functions_call_peers_by_their_names():
+    graph, config = nx.path_graph([3, 1, 4, 2]), SimulationConfig.plain(rounds=2)
+    run = simulate(graph, blobs([6, 9, 4, 12]), "logistic", config)
+    trace = track_influence(run, 3, every=2)
+    assert repr(trace) == "InfluenceTrace(of peer 3, exact, 2 rounds, 4 peers)"
+    assert trace.reach().who == "peer 3"
+    hops = trace.to_frame().set_index("peer")["hop"]
+    assert hops.to_dict() == nx.shortest_path_length(graph, 3)
+    assert "influence of peer 3" in plot(trace).caption
+    sources = who_influenced(run, 2)
+    assert "on peer 2" in repr(sources)
+    assert sources.to_frame().query("value == 0").index.tolist() == [3]  # three hops
 
 
 @pytest.mark.parametrize(("form", "rounds"), [("atc", 3), ("cta", 4)])

@@ -16,7 +16,7 @@ from dfl_unlearn.tracing.exact_influence import (
 from dfl_unlearn.tracing.influence_trace import (
     InfluenceMode,
     InfluenceTrace,
-    with_network_changes,
+    with_network,
 )
 
 _MOST_REPLAYED = 500  # total rounds; each source needs its own replay
@@ -57,7 +57,7 @@ def pairwise_influence(
         shares.append(trace.shares()[np.searchsorted(trace.rounds, rounds)])
         arrival.append(first_arrival_rounds(trace))
         if each is not None:
-            each(with_network_changes(trace, run))
+            each(with_network(trace, run))
     return PairwiseInfluence(
         mode=trace.mode, shares=np.stack(shares, axis=1), arrival=np.stack(arrival)
     )

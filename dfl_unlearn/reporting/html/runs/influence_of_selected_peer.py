@@ -8,7 +8,6 @@ import base64
 import json
 import zlib
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 
 import numpy as np
 
@@ -101,8 +100,7 @@ def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, st
         spread += " It uses the present graph, and omits the steps of earlier requests."
     if trace.source in interactive_topology.departed_peers(view):
         spread += " This peer has left the network."
-    reach = replace(trace, labels=view.topology.labels).reach()
-    return {"reach": str(reach), "spread": spread}
+    return {"reach": str(trace.reach()), "spread": spread}
 
 
 def _compress_peer_content(view: ResultsView, trace: InfluenceTrace) -> str:
