@@ -25,7 +25,11 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.cli.commands.list_ import list_
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
-from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
+from dfl_unlearn.errors import (
+    SensitivityUnprovenError,
+    TopologyError,
+    UnsupportedRequestError,
+)
 from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
@@ -45,7 +49,13 @@ PROTOCOLS = {name: unlearners.build(name, **SHORT.get(name, {})) for name in unl
 NOT_PRIVATE = [case for case in TRAINERS if not CASES[case].private]
 KINDS = [*TRAINERS, "epidemic-local", "push-sum,arcs", "robust-gossip,sign-flip"]
 # They ask more of the model or the network than every case has.
-PARTICULAR = {("rr-du", "push-sum,arcs"), ("langevin", "dp-gossip")}
+NOT_ON_ARCS = {
+    "rr-du": "undirected",
+    "lamri2026": "undirected",
+    "own-models": "align_to",
+}
+PARTICULAR = {(name, "push-sum,arcs") for name in NOT_ON_ARCS}
+PARTICULAR.add(("langevin", "dp-gossip"))
 
 
 def request_for(protocol):
@@ -82,6 +92,13 @@ def test_a_protocol_serves_as_listed_or_names_those_that_do(name, case):
     if run.config.faults and claim is not None and claim.status in CLAIMED:
         assert claim.status == "certified_conditional"
         assert "peers that lied" in claim.to_text()
+
+
+@pytest.mark.parametrize(("name", "cause"), NOT_ON_ARCS.items())
+def test_a_directed_graph_is_refused_before_anything_is_sent(name, cause):
+    run, protocol = trained("push-sum,arcs"), PROTOCOLS[name]
+    with pytest.raises(TopologyError, match=cause):
+        protocol.check(run, run.resolved(ROWS))
 
 
 def test_the_command_lists_who_serves_each_trainer(capsys):

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ResolvedRequest
+from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
@@ -36,6 +37,17 @@ class NoisedCorrectionVariant(MeanModelVariant):
         "observer of both is not covered"
     )
     distance_includes = "; this includes the disagreement between the peers' models"
+
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
+        """Also reject weights under which gossip does not align the models."""
+        super().check(run, request)
+        align_to, stochastic = self.protocol.align_to, run.topology.stochastic
+        if align_to is not None and stochastic != "doubly":
+            raise TopologyError(
+                f"align_to: must be None for {self.method} with weights that are only "
+                f"{stochastic}-stochastic, since such gossip does not average, got "
+                f"{align_to:g}; use newton-fisher"
+            )
 
     def measures(self, run: TrainedRun) -> bool:
         """With ``assume_stationary``, measure only if a certificate is possible."""
