@@ -229,10 +229,6 @@ class StaleModelError(RefusedError):
     """A peer would send a model that predates an executed forget request."""
 
 
-class SubsamplingAssumptionError(RefusedError):
-    """Amplification by subsampling is claimed, but its conditions do not hold."""
-
-
 class AdjacencyMismatchError(RefusedError):
     """Privacy curves with different neighbouring relations were combined."""
 

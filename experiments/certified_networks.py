@@ -43,8 +43,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
 from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.config import KernelName, LocalSteps
 from dfl_unlearn.engine.state import PeerState
@@ -230,13 +230,8 @@ def private(
     """Return a configuration for private training at ``epsilon`` per sample."""
 
     def excess(noise: float) -> float:
-        steps = sampled_gaussian(
-            rate=SAMPLING,
-            noise_multiplier=noise,
-            steps=settings.private_rounds,
-            sampling="poisson",
-            batches_hidden=True,
-            noise_every_step=True,
+        steps = SampledGaussianMechanism(
+            rate=SAMPLING, noise_multiplier=noise, steps=settings.private_rounds
         )
         return group_curve(steps, 1).to_epsilon(DELTA).epsilon - epsilon
 

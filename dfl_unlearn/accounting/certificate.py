@@ -66,7 +66,7 @@ CLAIMED: tuple[Status, ...] = ("exact", "certified", "certified_conditional")
 _ADAPTIVE_NAME = "request may depend on released models"
 ADAPTIVE = f"{_ADAPTIVE_NAME}: the guarantee covers requests fixed in advance only"
 PRIVATE_BEFORE = "releases before an adaptive request"
-"""Name of the assumption that extends a guarantee to adaptive requests."""
+"""Name of a stored assumption that extends a guarantee to adaptive requests."""
 KEPT_STATE = "pre-request state is kept at peers"
 POST_PROCESSING = "later events are post-processing"
 NO_LATER_EXCHANGE = "no later exchange of models"
@@ -143,31 +143,24 @@ def certificate_limitations(
 
 
 def status_from_assumptions(
-    assumptions: Sequence[Assumption],
-    *,
-    adaptive: bool = False,
-    kept_state: bool = False,
-    exact: bool = False,
+    assumptions: Sequence[Assumption], *, adaptive: bool = False, exact: bool = False
 ) -> Status:
     """Return the certificate status implied by a set of assumptions.
 
     Args:
         assumptions: Every constant and condition.
         adaptive: Whether the request was chosen after seeing released models.
-        kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining, with nothing to bound.
 
     Returns:
         ``heuristic`` if any assumption is violated or estimated. Otherwise
-        ``certified_conditional`` if any is assumed or unknown, the request is adaptive,
-        or pre-request state is retained. Otherwise ``exact`` or ``certified``.
+        ``certified_conditional`` if any is assumed or unknown, or the request is
+        adaptive. Otherwise ``exact`` or ``certified``.
     """
     if any(a.state == "violated" or a.source == "estimated" for a in assumptions):
         return "heuristic"
-    if (
-        adaptive
-        or kept_state
-        or any(a.state == "unknown" or a.source == "assumed" for a in assumptions)
+    if adaptive or any(
+        a.state == "unknown" or a.source == "assumed" for a in assumptions
     ):
         return "certified_conditional"
     return "exact" if exact else "certified"
@@ -296,10 +289,8 @@ class Certificate:
     is ``pending`` even if no message could have reached it. An erasure receipt says if
     retraining has kept such settings or classes.
 
-    **Requests that depend on results.** After private training, the certificate of an
-    ``adaptive`` request reports the worst case over all choices instead of becoming
-    conditional. To try several values of ``residual_cap`` that were fixed in advance
-    without making it conditional, use
+    **Requests that depend on results.** To try several values of ``residual_cap`` that
+    were fixed in advance without making the certificate conditional, use
     ``dfl_unlearn.experiment.run_unlearning.planned``.
     """
 
@@ -693,13 +684,11 @@ def certify(
     assumptions: Sequence[Assumption],
     observers: Sequence[Observer],
     curve: RdpCurve | None = None,
-    pending_peers: Sequence[int] = (),
     exposure: Sequence[str] = (),
     covers: Sequence[str] = ("all",),
     notes: Sequence[str] = (),
     reference: str = "",
     adaptive: bool = False,
-    kept_state: bool = False,
     exact: bool = False,
     noise_mode: NoiseMode = "simulated",
 ) -> Certificate:
@@ -720,14 +709,12 @@ def certify(
         assumptions: Every constant and condition.
         observers: The observers of the release.
         curve: The RDP curve, with the ``rdp`` accountant.
-        pending_peers: Peers that have not applied the correction yet.
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
         notes: Additional remarks.
         reference: What the outcome is indistinguishable from, in words. The first note
             repeats it. See ``Certificate`` for the default.
         adaptive: Whether the request was chosen after seeing released models.
-        kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining.
         noise_mode: Source of the noise; secure noise is on a grid.
 
@@ -737,15 +724,9 @@ def certify(
         ``accounting.certificate_evidence`` for the values.
     """
     assumptions = [without_measured_value(each) for each in assumptions]
-    status = status_from_assumptions(
-        assumptions, adaptive=adaptive, kept_state=kept_state, exact=exact
-    )
+    status = status_from_assumptions(assumptions, adaptive=adaptive, exact=exact)
     reasons = [_reason(each) for each in assumptions if limits_status(each)]
     reasons += [ADAPTIVE] if adaptive else []
-    reasons += [KEPT_STATE] if kept_state else []
-    if pending_peers:
-        reasons.append(f"{len(pending_peers)} peers are not corrected yet")
-        status = "pending" if status in CLAIMED else status
     claimed = status in CLAIMED
     stated = [reference_note(reference)] if reference else []
     return Certificate(
@@ -772,7 +753,6 @@ def certify(
         assumptions=tuple(assumptions),
         reasons=tuple(reasons),
         observers=tuple(observers),
-        pending_peers=tuple(pending_peers),
         exposure=tuple(exposure),
         covers=tuple(covers),
         notes=tuple(dict.fromkeys((*stated, *notes, *epsilon_notes(epsilon)))),

@@ -67,8 +67,8 @@ class SampledGaussianMechanism:
 
     The caller asserts that every sample entered every step independently with the same
     probability, that no observer saw the batches, and that noise was added in every
-    step, including empty ones. ``subsampling.sampled_gaussian`` asks for these
-    conditions and raises if one is not met.
+    step, including empty ones. Shuffled, fixed-size, weighted and shared batches get no
+    amplification; account for them with ``rate=1``.
 
     Attributes:
         rate: Poisson sampling rate, in [0, 1].

@@ -224,7 +224,7 @@ def test_a_group_costs_the_smaller_bound_of_d3(size):
         assert_above(noise / size, one_step.call_args.args[2])
 
 
-def test_a_ledger_composes_exactly_for_one_sample_and_for_a_group(tmp_path):
+def test_a_ledger_composes_exactly_across_a_crash(tmp_path):
     def charge(ledger, noise, steps):
         mechanism = SampledGaussianMechanism(
             rate=1.0, noise_multiplier=noise, steps=steps
@@ -241,9 +241,8 @@ def test_a_ledger_composes_exactly_for_one_sample_and_for_a_group(tmp_path):
     charge(resumed, 5.0, 2)
     ledger = PrivacyLedger.load(path, empty.budget)
     mu = mp.sqrt(3 / 49 + 2 / 25)
-    for size in (3, 1):
-        epsilon = ledger.public_epsilon("public", 1e-4, group_size=size)
-        assert_near(exact_delta(size * mu, epsilon), 1e-4, 1e-9)
+    epsilon = ledger.public_epsilon("public", 1e-4)
+    assert_near(exact_delta(mu, epsilon), 1e-4, 1e-9)
     assert_near(ledger.remaining("*", "public"), 9 - epsilon)
     assert_near(ledger.table()[0].remaining, 9 - epsilon)
 
@@ -437,8 +436,6 @@ def test_a_release_records_its_ratio_of_noise_to_shift():
         assert_above(secure.shift(7), shift + secure.grid * mp.sqrt(7))
         assert_above(secure.noise_std, secure.shift(7) * ratio)
         assert_near(secure.mechanism(7).rho, 1 / (2 * ratio**2))
-        sampled = call(release, sensitivity=shift, noise_std=ratio, rate=0.3)
-        assert_above(ratio / shift, sampled.mechanism(7).noise_multiplier)
         steps = call(
             SampledGaussianMechanism, rate=1.0, noise_multiplier=ratio, steps=9
         )

@@ -9,6 +9,7 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
+    downgrade_to_pending,
     status_from_assumptions,
     with_folder_exposure,
 )
@@ -72,12 +73,10 @@ def test_status_follows_from_source_and_state(source, state, is_exact):
     assert status_from_assumptions([one, PROVEN], exact=is_exact) == expected
 
 
-def test_adaptive_requests_and_kept_state_lower_any_status():
-    for adaptive, kept, is_exact in itertools.product([False, True], repeat=3):
-        status = status_from_assumptions(
-            [PROVEN], adaptive=adaptive, kept_state=kept, exact=is_exact
-        )
-        if adaptive or kept:
+def test_adaptive_requests_lower_any_status():
+    for adaptive, is_exact in itertools.product([False, True], repeat=2):
+        status = status_from_assumptions([PROVEN], adaptive=adaptive, exact=is_exact)
+        if adaptive:
             assert status == "certified_conditional"
         else:
             assert status == ("exact" if is_exact else "certified")
@@ -128,7 +127,7 @@ def test_a_heuristic_result_has_only_nominal_numbers_and_says_so():
 def test_conditional_and_pending_results_say_why():
     assumed = Assumption(name="M", value=1.0, source="assumed")
     unknown = Assumption(name="L", value=1.0, source="proven", state="unknown")
-    given = certificate((assumed, unknown), adaptive=True, kept_state=True)
+    given = certificate((assumed, unknown), adaptive=True)
     assert given.status == "certified_conditional"
     assert given.epsilon == 1.0
     assert given.reasons == (
@@ -136,10 +135,9 @@ def test_conditional_and_pending_results_say_why():
         "L: unknown",
         "request may depend on released models: the guarantee covers requests fixed "
         "in advance only",
-        "pre-request state is kept at peers",
     )
     assert "status limited by:\n    - M: assumed" in given.to_text()
-    pending = certificate(pending_peers=(3, 5))
+    pending = downgrade_to_pending(certificate(), (3, 5), "two peers wait")
     assert (pending.status, pending.epsilon) == ("pending", None)
     assert pending.nominal_epsilon == 1.0
     assert "not corrected yet: peer:3, peer:5" in pending.to_text()
@@ -247,7 +245,7 @@ def test_impossible_fields_are_refused(changes, error, words):
 
 def test_rdp_certificates_keep_their_curve():
     noise = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
-    curve = rdp_curve_of(noise).restrict((2.0, 3.0))
+    curve = rdp_curve_of(noise, (2.0, 3.0))
     epsilon = curve.to_epsilon(1e-5).epsilon
     given = certificate(
         epsilon=epsilon, noise_std=0.4, accountant="rdp", curve=curve, notes=("one",)
@@ -264,7 +262,7 @@ def test_rdp_certificates_keep_their_curve():
     [
         certificate(),
         exact(),
-        certificate(group_size=None, pending_peers=(1, 2)),
+        downgrade_to_pending(certificate(group_size=None), (1, 2), "two peers wait"),
         certificate((Assumption(name="c", value="convex", source="assumed"),)),
     ],
 )

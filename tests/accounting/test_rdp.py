@@ -247,22 +247,13 @@ def test_adjacency_mismatch():
     with pytest.raises(AdjacencyMismatchError, match="cannot compare"):
         unlearn.max(other)
     with pytest.raises(InvalidArgumentError, match="orders: must be the same"):
-        unlearn + unlearn.restrict((2.0, 3.0))
+        unlearn + RdpCurve.zero((2.0, 3.0))
 
 
 def sampled(rate, noise, steps=1):
     return rdp_curve_of(
         SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
     )
-
-
-def test_restricting_orders_never_helps_and_knows_its_own_orders():
-    curve = gaussians(2.0)
-    few = curve.restrict((2.0, 8.0, 64.0))
-    assert few.orders == (2.0, 8.0, 64.0)
-    assert few.to_epsilon(1e-5).epsilon >= curve.to_epsilon(1e-5).epsilon
-    with pytest.raises(InvalidArgumentError, match=r"got 2\.25"):
-        curve.restrict((2.25,))
 
 
 def test_group_rule_is_the_gaussian_of_the_larger_shift():

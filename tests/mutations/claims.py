@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from unittest import mock
 
 from contracts import test_noise_of_its_own, test_two_worlds, test_what_claims_rest_on
-from unlearning.certificates import test_adaptivity, test_ledger_truth
+from unlearning.certificates import test_ledger_truth
 
 from dfl_unlearn.accounting import certificate
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
@@ -106,15 +106,6 @@ FAULTS = [
         name="two attempts share their noise",
         test=test_noise_of_its_own.check_attempts,
         plant=lambda: changed_attempts(key="0" * 24),
-    ),
-    Fault(
-        name="a chosen request is taken for one that was fixed in advance",
-        test=lambda: test_adaptivity.test_whoever_looks_first_gains_no_more_than_delta(
-            300
-        ),
-        plant=lambda: mock.patch.object(
-            test_adaptivity, "log_delta_split", return_value=0.0
-        ),
     ),
     Fault(
         name="nobody asks what the data went through",

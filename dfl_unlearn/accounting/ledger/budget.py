@@ -4,15 +4,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.account_names import peers_in
 from dfl_unlearn.accounting.ledger.entries import Observer, check_owner, observer_peers
-from dfl_unlearn.accounting.rdp_conversion import (
-    DEFAULT_ORDERS,
-    rdp_gaussian,
-    rdp_to_epsilon,
-)
-from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
+from dfl_unlearn.errors import InvalidPrivacyParameterError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,52 +79,3 @@ class PrivacyBudget:
 def _names_peers(account: object) -> bool:
     """Return whether an id has peers, which only a run can look up."""
     return isinstance(account, str) and bool(peers_in(account))
-
-
-def filter_order_for(
-    budget: PrivacyBudget, adaptive_costs: bool, order: float | None
-) -> float | None:
-    r"""Return the fixed order of the Rényi privacy filter; None without adaptive costs.
-
-    Privacy costs chosen after seeing earlier outputs still add up at an order fixed in
-    advance, and a sequence that stops anywhere below a limit fixed in advance satisfies
-    that limit (Feldman and Zrnic 2021 [partial], Individual privacy accounting via a
-    Rényi filter; ``docs/derivations.md`` D1). Choosing the best of several orders
-    afterwards is not valid.
-
-    The running total of the filter at outputs y is an epsilon that depends on y:
-    with the loss :math:`L` and the sum of costs :math:`R`,
-    :math:`e^{(\alpha - 1)(L - R)}` is a supermartingale, so the conversion at the one
-    order gives :math:`P(E) \le \int_E e^{\varepsilon(y)}\,dQ(y) + \delta` for
-    every event E. For an output-independent guarantee, quote the budget's limit.
-
-    ``order`` is one of ``DEFAULT_ORDERS``, or None for the optimal order of a Gaussian
-    mechanism that spends the entire budget.
-
-    Raises:
-        InvalidArgumentError: If the budget has no limit, or the order is unknown.
-    """
-    validate.of_type(bool, adaptive_costs=adaptive_costs)
-    if not adaptive_costs:
-        if order is not None:
-            raise InvalidArgumentError(
-                f"filter_order: must be None without adaptive_costs, got {order!r}; "
-                "fixed costs may use the best of all orders"
-            )
-        return None
-    if budget.epsilon_max is None:
-        raise InvalidArgumentError(
-            "budget: must have epsilon_max with adaptive_costs, got None; a privacy "
-            "filter needs a limit fixed before the first release"
-        )
-    if order is None:
-        noise = gaussian_noise_std(budget.epsilon_max, budget.delta_max, 1.0, "rdp")
-        values = rdp_gaussian(DEFAULT_ORDERS, noise)
-        return rdp_to_epsilon(DEFAULT_ORDERS, values, budget.delta_max).order
-    validate.number(above=1, filter_order=order)
-    if order not in DEFAULT_ORDERS:
-        raise InvalidArgumentError(
-            f"filter_order: must be one of DEFAULT_ORDERS, got {order!r}; choose e.g. "
-            f"{min(DEFAULT_ORDERS, key=lambda known: abs(known - order)):g}"
-        )
-    return float(order)

@@ -33,9 +33,9 @@ class EntryIndex:
         """Return one owner's entries."""
         return [self.entries[at] for at in self._of_owner.get(owner, ())]
 
-    def entries_of_release(self, release_id: str | None) -> list[LedgerEntry]:
-        """Return the entries of one release; empty if ``release_id`` is None."""
-        return [self.entries[at] for at in self._of_release.get(release_id or "", ())]
+    def entries_of_release(self, release_id: str) -> list[LedgerEntry]:
+        """Return the entries of one release."""
+        return [self.entries[at] for at in self._of_release.get(release_id, ())]
 
     def draws(self, stream: str, key: str) -> int:
         """Return the first unused draw number of a noise stream.
@@ -62,7 +62,7 @@ class EntryIndex:
         if shared != new.release_id:
             raise InvalidArgumentError(
                 f"noise stream: must belong to one release, got {new.stream} for "
-                f"{new.release_id} after {shared}; omit release_id to draw fresh noise"
+                f"{new.release_id} after {shared}"
             )
         # A release's entries agree in stream and noise, so its first stands for all.
         first_at = self._of_release.get(new.release_id, ())[:1]
@@ -76,7 +76,8 @@ class EntryIndex:
                 or (old.owner == new.owner and old.mechanism != new.mechanism)
             ):
                 raise InvalidArgumentError(
-                    mechanism_mismatch_message(old, new.mechanism)
+                    f"mechanism: must be the one recorded for release {old.release_id}"
+                    f", {old.mechanism}, got {new.mechanism}"
                 )
         first = next(iter(owned), new).mechanism.adjacency
         if first != new.mechanism.adjacency:
@@ -142,11 +143,3 @@ def _noise_parameters(mechanism: Mechanism) -> object:
     if isinstance(mechanism, SampledGaussianMechanism):
         return mechanism
     return type(mechanism), mechanism.noise_std
-
-
-def mechanism_mismatch_message(old: LedgerEntry, mechanism: Mechanism) -> str:
-    """Return the error message for a known release with a different mechanism."""
-    return (
-        f"mechanism: must be the one recorded for release {old.release_id}, "
-        f"{old.mechanism}, got {mechanism}; omit release_id if the noise is fresh"
-    )

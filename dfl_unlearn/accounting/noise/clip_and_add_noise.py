@@ -26,7 +26,6 @@ from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
     Mechanism,
-    SampledGaussianMechanism,
     check_scale,
 )
 from dfl_unlearn.accounting.noise.secure_noise import (
@@ -122,9 +121,6 @@ class GaussianRelease:
         mode: ``simulated`` or ``secure``.
         grid: Grid spacing in secure mode, a power of two of at most ``noise_std /
             1024``; None takes the largest.
-        rate: Poisson sampling rate: the probability that the value depends on the
-            forget set at all. The choice is secret and noise is added either way. Below
-            1 only in simulated mode.
 
     Example:
         >>> from dfl_unlearn import GaussianRelease
@@ -136,23 +132,11 @@ class GaussianRelease:
     noise_std: float
     mode: NoiseMode = "simulated"
     grid: float | None = None
-    rate: float = 1.0
 
     def __post_init__(self) -> None:
         """Check that the scales are valid and that the grid suits the noise."""
         check_scale(sensitivity=self.sensitivity, noise_std=self.noise_std)
         validate.one_of(get_args(NoiseMode), mode=self.mode)
-        validate.number(
-            error=InvalidPrivacyParameterError,
-            above=0,
-            at_most=1,
-            rate=self.rate,
-        )
-        if self.rate < 1 and self.mode == "secure":
-            raise InvalidPrivacyParameterError(
-                f"rate: must be 1 in secure mode, got {self.rate:g}; the subsampling "
-                "bound assumes continuous Gaussian noise"
-            )
         if self.grid is None:
             if self.mode == "secure" and self.noise_std > 0:
                 object.__setattr__(self, "grid", grid_spacing_for(self.noise_std))
@@ -203,13 +187,6 @@ class GaussianRelease:
                 noise_std=self.noise_std,
                 grid=self.grid,
                 sensitivity=self.shift(coordinates),
-            )
-        if self.rate < 1 and self.sensitivity > 0:
-            multiplier = self.noise_std / self.sensitivity
-            return SampledGaussianMechanism(
-                rate=self.rate,
-                noise_multiplier=math.nextafter(multiplier, 0.0),
-                adjacency="unlearn",
             )
         return GaussianMechanism(noise_std=self.noise_std, sensitivity=self.sensitivity)
 

@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
 from dfl_unlearn.accounting.certified_release import (
     is_without_noise,
     record_release_without_noise,
 )
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, TRAINING
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
 from dfl_unlearn.rng import RngTree
 
@@ -44,13 +44,8 @@ def spend_training_privacy_budget(
         TRAINING,
         EVERYONE,
         ("public",),
-        sampled_gaussian(
-            rate=private.rate,
-            noise_multiplier=private.noise_multiplier,
-            steps=rounds,
-            sampling="poisson",
-            batches_hidden=True,
-            noise_every_step=True,
+        SampledGaussianMechanism(
+            rate=private.rate, noise_multiplier=private.noise_multiplier, steps=rounds
         ),
         scope="view_joint",
         status="certified",

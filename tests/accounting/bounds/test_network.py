@@ -6,7 +6,6 @@ from oracles import network as oracle
 
 from dfl_unlearn.accounting.bounds.network_dp import lamri_noise_std
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, rdp_to_epsilon
-from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 
 shifts = st.floats(1e-3, 10)
 noises = st.floats(1e-2, 100)
@@ -58,10 +57,3 @@ def test_the_pairwise_sum_is_no_bound_on_all_messages_together():
 
 
 # --- what is refused --------------------------------------------------------------
-
-
-def test_arguments_out_of_range_are_named():
-    with pytest.raises(InvalidArgumentError, match=r"peers: .* got 1"):
-        lamri_noise_std(1.0, 1.0, 1e-5, restart=0.1, hops=5, peers=1, kappa=1.0)
-    with pytest.raises(InvalidPrivacyParameterError, match=r"delta: .* got 1\.0"):
-        lamri_noise_std(1.0, 1.0, 1.0, restart=0.1, hops=5, peers=5, kappa=1.0)

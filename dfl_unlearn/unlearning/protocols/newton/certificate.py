@@ -12,11 +12,6 @@ from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning.certificates.adaptive_requests import (
-    adaptive_request_assumptions,
-    is_adaptive_not_covered_by_dp,
-    total_privacy_loss,
-)
 from dfl_unlearn.unlearning.certificates.rounding_margin import (
     ROUNDING_SHARE,
     rounding_assumption,
@@ -172,13 +167,7 @@ def _assumptions(
         *peers.original.conditions(request, start=False),
         *(run.config.trusted if protocol.recovery_rounds else ()),
     ]
-    return assumptions + adaptive_request_assumptions(
-        run,
-        request,
-        epsilon=protocol.epsilon,
-        delta=protocol.delta,
-        disclosed=protocol.disclose_m,
-    )
+    return assumptions
 
 
 def _certificate(
@@ -191,14 +180,13 @@ def _certificate(
     """Return what this request's releases guarantee."""
     protocol, run, request = variant.protocol, peers.run, peers.request
     size, secure = run.model.size, protocol.noise_mode == "secure"
-    epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)
     return certify(
         method=variant.method,
         request_id=request.request_id,
         group_size=request.size(run.data) if protocol.disclose_m else None,
         scope=protocol.scope,
-        epsilon=epsilon,
-        delta=delta,
+        epsilon=protocol.epsilon,
+        delta=protocol.delta,
         sensitivity=release.shift(size),
         bound=bound,
         noise_std=release.noise_std,
@@ -234,5 +222,5 @@ def _certificate(
             *training_fault_notes(run),
             *([NOT_REPEATABLE] if secure else []),
         ),
-        adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
+        adaptive=request.adaptive,
     )
