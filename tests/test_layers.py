@@ -67,6 +67,7 @@ PACKAGES = {
 BACK_REFERENCES = {
     # Inside a method:
     ("simulation.trained_run", "simulation.folder.run_io"),  # TrainedRun.save
+    ("simulation.trained_run", "simulation.exported_models"),  # .export
     ("simulation.trained_run", "simulation.after_requests.erasure"),  # .erase
     ("simulation.trained_run", "simulation.after_requests.peer_privacy"),
     ("simulation.trained_run", "simulation.join_or_train_further"),  # .train and .join

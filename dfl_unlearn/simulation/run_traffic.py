@@ -18,13 +18,19 @@ if TYPE_CHECKING:
     from dfl_unlearn.simulation.trained_run import TrainedRun
 
 
-def run_traffic(run: "TrainedRun") -> Traffic:
-    """Return the cumulative cost by round; see ``TrainedRun.traffic``."""
+def run_traffic(run: "TrainedRun", *, at_evaluation: bool = False) -> Traffic:
+    """Return the cumulative cost by round; see ``TrainedRun.traffic``.
+
+    A round is evaluated before the requests that follow it. With ``at_evaluation``,
+    these do not count in that round, even if they add no round of their own.
+    """
     traffic = training_traffic(run)
     messages, nbytes = traffic.messages.copy(), traffic.bytes.copy()
     added, unknown = request_rounds(run.events, run.state.round), []
     for past, rounds in zip(run.carried_out, added, strict=True):
         since = traffic.rounds >= rounds.stop
+        if at_evaluation:
+            since &= traffic.rounds > rounds.start
         if past.summary is None:  # it was erased, or never stored
             unknown.append(past.request_id)
             messages, nbytes = (np.where(since, np.nan, x) for x in (messages, nbytes))

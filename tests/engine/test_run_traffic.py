@@ -37,6 +37,22 @@ def test_a_request_counts_from_the_round_in_which_it_ended():
     assert traffic.unknown == ()
 
 
+def test_a_row_of_the_frame_has_the_cost_of_the_models_that_it_scores():
+    before = trained()
+    run = dfl.unlearn(before, REQUESTS[0], "retrain").as_run().train(1)
+    frame = run.to_frame().set_index("round")
+    assert frame.loc[:6].equals(before.to_frame().set_index("round"))
+    assert frame.loc[[6, 7], "cost-messages"].tolist() == [8 * 6, 8 * 13]
+    assert frame.loc[7, ["cost-wall-seconds", "cost-simulated-seconds"]].isna().all()
+
+
+def test_the_mean_loss_skips_a_peer_without_samples():
+    request = dfl.ForgetRequest.whole_peer(1)
+    run = dfl.unlearn(trained(), request, "retrain").as_run().train(1)
+    others = run.history.loss[-1, [0, 2, 3, 4]]
+    assert run.to_frame()["batch-loss"].iloc[-1] == pytest.approx(others.mean())
+
+
 def test_retraining_that_turns_the_round_back_loses_no_cost():
     run = dfl.unlearn(trained(), REQUESTS[0], dfl.FineTune(rounds=3)).as_run()
     run = dfl.unlearn(run, REQUESTS[1], "retrain").as_run().train(1)

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.wording import first_few
+from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.scheduler import RoundPlan, plan_rounds
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
@@ -41,7 +41,7 @@ class Traffic:
 
     def __repr__(self) -> str:
         """Return the totals."""
-        rounds = f"{self.rounds[-1:].sum():,} rounds"
+        rounds = counted(int(self.rounds[-1:].sum()), "round")
         if self.unknown:
             return (
                 f"Traffic({rounds}; the cost of {first_few(self.unknown)} is unknown)"

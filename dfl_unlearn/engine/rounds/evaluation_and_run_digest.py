@@ -123,21 +123,23 @@ class History:
         validate.of_type(bool, peers=peers)
         score, names, joined, left = vars(self).get("_scored", Scored())
         sign = -1.0 if score in ("mse", "loss") else 1.0
-        values = {f"test-{score}": sign * self.accuracy, "batch-loss": self.loss}
         count = self.accuracy.shape[1]
         first = np.array([joined.get(peer, -1) for peer in range(count)])
         last = np.array([left.get(peer, np.inf) for peer in range(count)])
         is_present = (first < self.rounds[:, None]) & (self.rounds[:, None] <= last)
         if peers:
+            values = {f"test-{score}": sign * self.accuracy, "batch-loss": self.loss}
             keys = pd.Series([*map(as_key, names)] or range(count)).to_numpy()
             places, positions = np.nonzero(is_present)
             front = {"round": self.rounds[places], "peer": keys[positions]}
             return pd.DataFrame(front | {k: x[is_present] for k, x in values.items()})
         simulated = np.nan if self.simulated_seconds is None else self.simulated_seconds
+        losses = np.where(is_present, self.loss, np.nan)  # as for an empty batch
         return pd.DataFrame(
             {
                 "round": self.rounds,
-                **{k: x.mean(axis=1, where=is_present) for k, x in values.items()},
+                f"test-{score}": sign * self.accuracy.mean(axis=1, where=is_present),
+                "batch-loss": [*map(_nanmean, losses)],
                 "consensus-distance": self.consensus,
                 "cost-wall-seconds": self.seconds,
                 "cost-simulated-seconds": simulated,

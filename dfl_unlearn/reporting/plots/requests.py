@@ -226,6 +226,9 @@ def _draw_metric(
                 axes.fill_between(*band, color=look["color"], alpha=0.14, linewidth=0)
         if metric not in (EPSILON, _RETAINED):
             number_axis(axes, "y", column.unit)
+        if np.isnan(values).all():  # as after erasure; any scale would be made up
+            axes.set_yticks([])
+            axes.text(0.5, 0.5, "unknown", ha="center", transform=axes.transAxes)
         axes.grid(axis="y")
         if axes.yaxis.get_tick_params().get("labelleft", True):
             axes.set_ylabel(

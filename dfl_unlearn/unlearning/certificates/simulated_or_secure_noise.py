@@ -3,11 +3,10 @@
 import math
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certified_release import is_without_noise
-from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.errors import InsecureNoiseError
+from dfl_unlearn.simulation.exported_models import requests_with_seeded_noise
 from dfl_unlearn.simulation.trained_run import TrainedRun
 
 NOT_REPEATABLE = (
@@ -34,21 +33,6 @@ def secure_noise_assumptions(
             f"raises the sensitivity from {release.sensitivity:.6g} to {shift:.6g}",
         )
     ]
-
-
-def requests_with_seeded_noise(
-    run: TrainedRun, ledger: PrivacyLedger
-) -> tuple[str, ...]:
-    """Return the requests, and private training, whose noise a stated seed repeats.
-
-    ``ledger`` is that of the run, or of an attempt on it.
-    """
-    issued = filter(None, (past.certificate for past in run.carried_out))
-    found = [claim.request_id for claim in issued if claim.has_seeded_noise]
-    if run.rng.secret is None:
-        drawn = (x for x in ledger.entries if x.noise_drawn and not is_without_noise(x))
-        found += [x.request_id for x in drawn if x.noise_mode == "simulated"]
-    return tuple(dict.fromkeys(found))
 
 
 def reject_secure_after_seeded(run: TrainedRun, request: ResolvedRequest) -> None:

@@ -117,6 +117,13 @@ def test_certificates_say_who_holds_what_from_before():
     assert "to peers 0, 1, 2, 3, 4, 5;" in reached
 
 
+def test_sums_along_a_tree_are_not_said_to_reach_every_neighbour():
+    run = simulate("ring", blobs([8, 6, 7]), "ridge-head")
+    assert run.traffic().messages.tolist() == [4]  # none between peers 1 and 2
+    line, _ = pre_request_exposure(run, ForgetRequest.whole_peer(1).resolve(run.data))
+    assert "peer:1 sent up to 1 to each of peers 0, 2" in line
+
+
 def test_models_from_elsewhere_have_an_unknown_past():
     data = blobs([8, 6, 7, 9])
     model = models.build("logistic", input_shape=(6,), num_classes=3)

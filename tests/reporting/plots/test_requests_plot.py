@@ -122,5 +122,7 @@ def test_the_refusal_after_erasure_names_it(tmp_path):
     dfl.commit_outcome(outcome).erase()
     with pytest.raises(MissingInputError, match=r"before erase\(\) deletes"):
         dfl.plot(dfl.load_run(tmp_path, data=DATA), "accuracy-bytes")
-    row = steps_in(dfl.plot(dfl.load_run(tmp_path, data=DATA), "requests")).loc[1]
+    figure = dfl.plot(dfl.load_run(tmp_path, data=DATA), "requests")
+    assert [len(axes.get_yticks()) > 0 for axes in figure.axes] == [True, False, True]
+    row = steps_in(figure).loc[1]
     assert (row["claim"], math.isnan(row["cost-payload-bytes"])) == ("exact", True)

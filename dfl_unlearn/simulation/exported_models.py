@@ -1,0 +1,92 @@
+"""Writing the models of a run or an outcome to a file that may be published."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn._core.files.safetensors_io import to_safetensors
+from dfl_unlearn.accounting.certified_release import is_without_noise
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.preprocessed_module import scaling_tensors
+from dfl_unlearn.engine.sample_privacy import bypasses_noise, refuse_to_end_privacy
+from dfl_unlearn.errors import InsecureNoiseError
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
+from dfl_unlearn.simulation.trained_run import TrainedRun, check_own_noise
+
+
+def export_run(
+    run: TrainedRun, path: str | Path, *, secure: bool, give_up_privacy: bool
+) -> Path:
+    """Write a run's present models; see ``TrainedRun.export``."""
+    validate.of_type(bool, give_up_privacy=give_up_privacy)
+    if run.privacy is not None and not give_up_privacy:
+        check_no_trial_ended_privacy(run)
+    seeded = requests_with_seeded_noise(run, run.ledger)
+    check_export(run, path, secure=secure, seeded=seeded)
+    rows = {int(i): run.state.params[i] for i in run.members}
+    pending = [i for past in run.carried_out for i in past.pending]
+    return write_models(run, path, rows=rows, pending=pending, data=run.data)
+
+
+def check_no_trial_ended_privacy(run: TrainedRun) -> None:
+    """Reject a private run in memory on which a request read samples without noise."""
+    prior = next(filter(bypasses_noise, run.events), None)
+    if prior is not None and run.folder is None:
+        refuse_to_end_privacy(prior.protocol)
+
+
+def requests_with_seeded_noise(
+    run: TrainedRun, ledger: PrivacyLedger
+) -> tuple[str, ...]:
+    """Return the requests, and private training, whose noise a stated seed repeats.
+
+    ``ledger`` is that of the run, or of an attempt on it.
+    """
+    issued = filter(None, (past.certificate for past in run.carried_out))
+    found = [claim.request_id for claim in issued if claim.has_seeded_noise]
+    if run.rng.secret is None:
+        drawn = (x for x in ledger.entries if x.noise_drawn and not is_without_noise(x))
+        found += [x.request_id for x in drawn if x.noise_mode == "simulated"]
+    return tuple(dict.fromkeys(found))
+
+
+def check_export(
+    run: TrainedRun, path: str | Path, *, secure: bool, seeded: Sequence[str]
+) -> None:
+    """Reject noise that can be subtracted, and a file that would undo an erasure."""
+    check_destination(run, path)
+    check_own_noise(run)
+    validate.of_type(bool, secure=secure)
+    if secure and seeded:
+        raise InsecureNoiseError(
+            "secure: must be False for models with noise from a stated seed, got "
+            f"True; anyone who knows that seed can subtract the noise of "
+            f"{seeded[0]}. Train without a seed, or state secure=False for a file "
+            "that stays in the simulation"
+        )
+
+
+def write_models(
+    run: TrainedRun,
+    path: str | Path,
+    *,
+    rows: Mapping[int, Tensor],
+    pending: Iterable[int],
+    data: PeerData,
+) -> Path:
+    """Write some peers' parameters under their names, with the scaling of the data."""
+    roster, marks = run.topology.roster, dict.fromkeys(pending, ".pending")
+    peer = "peer:" if roster.has_names else "peer"
+    tensors = {
+        f"{peer}{roster.label(i)}{marks.get(i, '')}/{name}": value
+        for i, row in rows.items()
+        for name, value in run.model.state_dict(row).items()
+    }
+    tensors |= scaling_tensors(data)
+    path = Path(path)
+    write_file(path, to_safetensors(path.name, tensors), private=True)
+    return path
