@@ -21,6 +21,7 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     reject_secure_after_seeded,
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVariant
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
@@ -28,7 +29,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_works_without_owner,
 )
-from dfl_unlearn.unlearning.weight_decay import decay_as_l2
+from dfl_unlearn.unlearning.weight_decay import check_decoupled_decay, decay_as_l2
 
 
 def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> None:
@@ -46,7 +47,7 @@ def check_run_request_and_budget(
     protocol = variant.protocol
     check_multiple_peers(run.topology, variant.method)
     check_training_config(protocol, run.config)
-    _check_minimizes_training_objective(protocol, run)
+    _check_minimizes_training_objective(variant, run)
     reading = {"assume_stationary": protocol.assume_stationary}
     check_works_without_owner(run, request, reading)
     if protocol.noise_mode == "secure":
@@ -57,12 +58,16 @@ def check_run_request_and_budget(
 
 
 def _check_minimizes_training_objective(
-    protocol: NewtonFields, run: TrainedRun
+    variant: NewtonVariant, run: TrainedRun
 ) -> None:
     """Reject a solution for the minimizer of F if training had a further penalty."""
+    protocol = variant.protocol
+    if protocol.assume_stationary and protocol.noise_placement != "broadcast_model":
+        return  # the penalty cancels in this step
     is_strongly_convex = run.model.convex and run.model.l2 > 0
-    solves = is_strongly_convex and protocol.noise_placement == "broadcast_model"
-    if solves and (decay := decay_as_l2(run)):
+    if is_strongly_convex or isinstance(variant, MeanModelVariant):
+        check_decoupled_decay(run, variant.method)
+    if is_strongly_convex and (decay := decay_as_l2(run)):
         raise UnsupportedRequestError(
             "weight_decay: must be 0 for the Newton correction of a strongly convex "
             f"model, whose target has only the penalty l2, got {decay:g}; use "
