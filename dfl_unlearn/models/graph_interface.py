@@ -88,8 +88,8 @@ class ModelOnGraph(ModelWithData):
         """Return the components that contain each group of nodes."""
 
     @abstractmethod
-    def feature_warnings(self) -> list[str]:
-        """Return a warning if the features are too small for the default rate."""
+    def check_feature_scale(self) -> None:
+        """Reject features that are too small for the default learning rate."""
 
     @abstractmethod
     def pooled(self) -> "ModelOnGraph":

@@ -1,6 +1,7 @@
 """What a user of PyTorch Geometric would try gets a right answer or a clear refusal."""
 
 import re
+from contextlib import nullcontext
 from dataclasses import replace
 
 import networkx as nx
@@ -54,25 +55,25 @@ def test_a_mark_of_unlabelled_nodes_is_a_class_only_if_declared(labels):
     assert from_networkx(network, "y", classes=labels).num_classes == 3
 
 
-@pytest.mark.parametrize("scale", [1.0, 0.2])
-def test_small_features_get_a_warning_and_the_same_settings(scale, caplog):
-    parts = replace(PARTS, graph=replace(PARTS.graph, x=PARTS.graph.x * scale))
-    run = dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
-    assert run.config.local.learning_rate == 0.05
-    assert ("multiply them by 16" in caplog.text) == (scale < 1)
+def test_small_features_are_refused_unless_the_rate_is_stated():
+    parts = replace(PARTS, graph=replace(PARTS.graph, x=PARTS.graph.x * 0.2))
+    with pytest.raises(DataError, match="multiply them by 16,"):
+        dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
+    run = dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1, learning_rate=0.05)
+    assert run.state.round == 1
 
 
 @pytest.mark.parametrize("described", [0, 5])
-def test_nodes_without_features_do_not_hide_small_ones(described, caplog):
+def test_nodes_without_features_do_not_hide_small_ones(described):
     features = PARTS.graph.x.toarray() * 0.12
     features[described:] = 0
     parts = replace(PARTS, graph=replace(PARTS.graph, x=csr_array(features)))
-    dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
-    assert ("multiply them by 32," in caplog.text) == bool(described)
+    with pytest.raises(DataError, match="by 32,") if described else nullcontext():
+        dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
 
 
 @pytest.mark.long
-def test_the_warnings_remedy_works_for_features_that_sum_to_one(caplog):
+def test_the_refusals_remedies_work_for_features_that_sum_to_one():
     network = nx.planted_partition_graph(6, 40, 0.08, 0.004, seed=3)
     graph = from_networkx(network, "block")
     rng = np.random.default_rng(0)
@@ -80,11 +81,13 @@ def test_the_warnings_remedy_works_for_features_that_sum_to_one(caplog):
     words = rng.random(is_topical.shape) < np.where(is_topical, 0.09, 0.02)
     features = (words / words.sum(axis=1, keepdims=True)).astype(np.float32)
 
-    def accuracy(factor):
+    def accuracy(factor, **settings):
         parts = partition_graph(replace(graph, x=csr_array(factor * features)), 3)
-        run = dfl.simulate("path", *peers_of(parts, Gcn(hidden=16)))
+        run = dfl.simulate("path", *peers_of(parts, Gcn(hidden=16)), **settings)
         return run.history.accuracy[-1].mean()
 
-    assert accuracy(1) < 0.5
-    factor = int(re.search(r"multiply them by (\d+)", caplog.text)[1])
+    assert accuracy(1, learning_rate=0.05) < 0.5 < accuracy(1, optimizer="adam")
+    with pytest.raises(DataError) as refusal:
+        accuracy(1)
+    factor = int(re.search(r"multiply them by (\d+)", str(refusal.value))[1])
     assert accuracy(factor) > 0.85

@@ -1,6 +1,5 @@
 """Evolution of the push-sum mass, including faults; it is independent of the data."""
 
-import logging
 from collections.abc import Callable
 
 import numpy as np
@@ -14,10 +13,8 @@ from dfl_unlearn.engine.trainers.push_sum import FLOOR, PushSum
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
-_log = logging.getLogger(__name__)
-
-_LIGHT = 0.01  # a smaller mass triggers a warning
-_LOOK_AHEAD = 50  # rounds
+_LIGHT = 0.03  # below this mass, the default steps lose accuracy on non-IID digits
+_LOOK_AHEAD = 1000  # rounds
 
 
 def push_sum_matrices(
@@ -31,24 +28,21 @@ def push_sum_matrices(
     return lambda t: faults.weights(t).by_age[0]
 
 
-def warn_if_push_sum_mass_is_small(
-    config: SimulationConfig, topology: Topology
-) -> None:
-    """Warn before training if a small mass inflates a peer's steps in early rounds."""
+def small_mass_warning(config: SimulationConfig, topology: Topology) -> str:
+    """Return which peer's steps a small mass will inflate, or ""."""
     if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
-        return
+        return ""
     schedule = config.schedule or topology
     weights = push_sum_matrices(config, schedule, RngTree(config.public_seed))
     mass = np.ones(schedule.n)
     for t in range(min(config.rounds - 1, _LOOK_AHEAD)):
         mass = weights(t) @ mass
         if mass.min() < _LIGHT:
-            _log.warning(
-                "push-sum: peer %s sends more than it receives, and after round %d "
-                "its steps are %.0f times the learning rate; if training diverges or "
-                "peers disagree, use PushSum(least_mass=0.1)",
-                topology.roster.label(int(mass.argmin())),
-                t + 1,
-                1 / max(mass.min(), FLOOR),
+            peer = topology.roster.label(int(mass.argmin()))
+            return (
+                f"push-sum: peer {peer} sends more than it receives, and after round "
+                f"{t + 1} its steps are {1 / max(mass.min(), FLOOR):.0f} times the "
+                "learning rate; if training diverges or peers disagree, use "
+                "PushSum(least_mass=0.1)"
             )
-            return
+    return ""

@@ -23,7 +23,7 @@ from dfl_unlearn.data.graph_requests import with_node_indices
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import Index, Texts, find
 from dfl_unlearn.engine.personal_state import OPERATORS
-from dfl_unlearn.errors import UnknownNameError, UnsupportedModelError
+from dfl_unlearn.errors import DataError, UnknownNameError, UnsupportedModelError
 from dfl_unlearn.graph.data import (
     GraphData,
     apply_request,
@@ -282,21 +282,20 @@ class GraphModel(ModelOnGraph):
         """Return the connected components that contain each group of nodes."""
         return ComponentParts(self.graph, groups)
 
-    def feature_warnings(self) -> list[str]:
-        """Return a warning if the features are too small for the default rate."""
+    def check_feature_scale(self) -> None:
+        """Reject features that are too small for the default learning rate."""
         norms = np.sqrt(self.graph.x.power(2).sum(axis=1))
         if self.convex or not norms.any():
-            return []
-        norm = float(np.median(norms[norms > 0]))
-        if norm >= _SMALL_NORM:
-            return []
-        # A higher rate is no remedy: it is unstable on some non-IID partitions.
-        factor = 2 ** round(np.log2(_USUAL_NORM / norm))
-        return [
-            f"node features have a median norm of only {norm:.2g}, so default training "
-            f"may learn little; multiply them by {factor}, a factor that guarantees "
-            "treat as public"
-        ]
+            return
+        if (norm := float(np.median(norms[norms > 0]))) < _SMALL_NORM:
+            # A higher rate is no remedy: it is unstable on some non-IID partitions.
+            factor = 2 ** round(np.log2(_USUAL_NORM / norm))
+            raise DataError(
+                f"graph: must have node features with a median norm of {_SMALL_NORM} "
+                f"or more for the default training, got {norm:.2g}; multiply them by "
+                f"{factor}, a factor that guarantees treat as public; or state a "
+                "learning_rate or an optimizer"
+            )
 
     def pooled(self) -> "GraphModel":
         """Return the GNN for ``PeerData.pooled``, with the edges between peers."""

@@ -23,6 +23,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
 from dfl_unlearn.engine.failures.plan import FaultPlan, as_fault_plan
+from dfl_unlearn.engine.failures.push_sum_mass import small_mass_warning
 from dfl_unlearn.engine.input_reconciliation import (
     bind_to_topology,
     float_labels_to_classes,
@@ -35,7 +36,6 @@ from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.module_factory import ModuleFactory, built_with_seed
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.training.scale_check import check_scale
@@ -193,7 +193,7 @@ def default_training(
     ``settings`` are its keywords, and ``steps`` single fields of the local steps.
 
     Raises:
-        DataError: If the data's numbers are too large for the default learning rate.
+        DataError: If the data's numbers do not suit the default learning rate.
     """
     settings, steps = given_settings(settings), steps or {}
     config = _completed(data, model, settings, steps)
@@ -205,7 +205,9 @@ def default_training(
     # Rows that do not sum to 1 scale the models, which push-sum divides out.
     if network.stochastic == "column" and not is_chosen and not has_mass:
         faults = _faults_for(PushSum(), config.faults)
-        return replace(config, trainer=PushSum(), faults=faults)
+        config = replace(config, trainer=PushSum(), faults=faults)
+        if small_mass_warning(bind_to_topology(config, topology), topology):
+            return replace(config, trainer=PushSum(least_mass=0.1))
     return config
 
 
@@ -326,25 +328,6 @@ def _faults_for(trainer: object, faults: object) -> FaultPlan:
     ):
         return replace(plan, weight_policy="push_sum")
     return plan
-
-
-def input_warnings(
-    data: PeerData, model: FlatModel, config: SimulationConfig
-) -> list[str]:
-    """Return why a run's inputs may lower its scores; ``simulate`` logs these."""
-    if not isinstance(model, ModelOnGraph):
-        return []
-    warnings = []
-    # The defaults must not depend on the features, so they cannot adapt to small ones.
-    optimizer, rate, _ = _default_optimizer(data, model, config.rounds)
-    if (config.local.optimizer, config.local.learning_rate) == (optimizer, rate):
-        warnings += model.feature_warnings()
-    if data.n == 1 and model.cut_ratio:
-        warnings.append(
-            "the single peer's graph lacks the edges that ran between the peers of "
-            "its partition; for all edges, use peers_of(partition_graph(graph, 1))"
-        )
-    return warnings
 
 
 def _is_head(model: FlatModel) -> bool:

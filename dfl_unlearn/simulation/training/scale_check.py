@@ -1,4 +1,4 @@
-"""Rejection of inputs and targets that are too large for the default learning rates.
+"""Rejection of inputs and targets whose size does not suit the default learning rates.
 
 The rates cannot adapt to the samples, since they would then carry information about the
 forget set. The limits are root mean squares at which training on digits, or on a
@@ -32,6 +32,8 @@ def check_scale(data: PeerData, model: FlatModel, config: SimulationConfig) -> N
     """Reject data on which the default local steps of ``config`` would not learn."""
     if isinstance(model, RidgeHead) or model.jacobian_bound is not None:
         return  # solved in closed form, or at a rate that follows the model's bound
+    if isinstance(model, ModelOnGraph) and config.private is None:
+        model.check_feature_scale()
     _check_inputs(data, model, config)
     if not data.num_classes and data.store.is_regression and not model.generates:
         _check_targets(data, model, config)

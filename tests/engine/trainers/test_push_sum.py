@@ -11,7 +11,14 @@ from networks import blobs, full_batch, path4, r4_data, ridge
 from oracles.gradient_push import gradient_push
 from oracles.networks import r4
 
-from dfl_unlearn import LocalSteps, SimulationConfig, load_topology, resume, simulate
+from dfl_unlearn import (
+    LocalSteps,
+    PeerData,
+    SimulationConfig,
+    load_topology,
+    resume,
+    simulate,
+)
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     FaultPlan,
@@ -174,3 +181,17 @@ def test_a_random_digraph_has_its_ring_and_so_many_other_arcs(n, extra, arcs):
     topology = load_topology("random-digraph", n=n, extra=extra)
     assert len(topology.edges) == arcs
     assert all(topology.graph.has_edge(i, (i + 1) % n) for i in range(n))
+
+
+@pytest.mark.long
+def test_the_default_limits_the_steps_only_if_a_mass_becomes_small(caplog):
+    def trained(n):  # the mass halves along the chain, as every peer also sends back
+        arcs = nx.DiGraph([(k, j) for k in range(n) for j in {0, (k + 1) % n} - {k}])
+        data = PeerData.load("digits", peers=n, partition="dirichlet", seed=0)
+        return simulate(arcs, data, "logistic")
+
+    assert trained(5).config.trainer == PushSum()
+    run = trained(16)
+    assert run.config.trainer == PushSum(least_mass=0.1)
+    assert run.history.accuracy[-1].min() > 0.85
+    assert "sends more" not in caplog.text

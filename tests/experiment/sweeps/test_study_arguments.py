@@ -51,13 +51,12 @@ def test_a_file_that_converges_selects_an_omitted_trainer(given, trainer, tmp_pa
     assert type(read_experiment(table).training.trainer) is trainer
 
 
-def test_small_features_are_announced_unless_the_rate_was_chosen(caplog):
+def test_small_features_are_refused_unless_the_rate_was_chosen():
     data, model = peers_of(split_graph(0.01), "gcn")
     chosen = SimulationConfig.plain(rounds=1, local=dfl.LocalSteps(learning_rate=2.0))
     benchmark("ring", data, model, config=chosen)
-    assert "node features" not in caplog.text
-    benchmark("ring", data, model, rounds=1)
-    assert "node features" in caplog.text
+    with pytest.raises(ConfigError, match="node features"):
+        benchmark("ring", data, model, rounds=1)
 
 
 def test_a_single_peer_has_the_edges_between_the_peers(tmp_path, caplog):
