@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel, LabelledSamples
 from dfl_unlearn.models.losses import Loss
 from dfl_unlearn.models.modules.dry_run import check_shapes
@@ -78,16 +79,16 @@ def _user_functions(model: FlatModel) -> dict[str, Loss]:
 def _takes_column(
     name: str, function: Loss, probes: Sequence[tuple[Tensor, Tensor]], *, given: bool
 ) -> bool:
-    """Return whether to pass a column, and warn of a shape that may be unintended."""
+    """Return whether to pass a column, and reject an unintended broadcast."""
     flat = _fit(function, probes)
     if not given and (flat.pairs_samples or not flat.runs):
         return False
     column = _fit(function, [(outputs, y[:, None]) for outputs, y in probes])
     if not given and column.pairs_samples:
-        _log.warning(
-            "%s: compares every output with every target, since a column (B, 1) and "
-            "targets (B,) broadcast to a matrix; use outputs.squeeze(-1)",
-            name,
+        raise InvalidArgumentError(
+            f"{name}: must compare each output with its own target, got all pairs, "
+            "since a column (B, 1) and targets (B,) broadcast to a matrix; use "
+            "outputs.squeeze(-1), or targets.flatten() if all pairs are meant"
         )
     if given and flat > column and column.pairs_samples:
         _log.warning(

@@ -301,7 +301,13 @@ def test_samplers_without_fixed_distinct_indices_are_refused(sampler):
         PeerData.from_datasets([DataLoader(ROWS, sampler=sampler)], test=ROWS)
 
 
-def test_samples_that_two_ranks_share_are_reported(caplog):
-    loader = DataLoader(ROWS, sampler=DistributedSampler(ROWS, 5, 0))
-    PeerData.from_datasets([loader], test=ROWS)
-    assert "gives 3 samples to two peers" in caplog.text
+def test_samples_that_two_ranks_share_are_refused():
+    def shared_out(**options):
+        samplers = (DistributedSampler(ROWS, 5, k, **options) for k in range(5))
+        loaders = [DataLoader(ROWS, sampler=sampler) for sampler in samplers]
+        return PeerData.from_datasets(loaders, test=ROWS).store.inputs
+
+    with pytest.raises(DataError, match="got 3 that it repeats"):
+        shared_out()
+    inputs = shared_out(drop_last=True)
+    assert len(inputs.unique(dim=0)) == len(inputs) == len(ROWS) - 2

@@ -9,7 +9,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from dfl_unlearn import FlatModel, PeerData, resume, simulate
 from dfl_unlearn.data.datasets import Dataset
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
+from dfl_unlearn.models.column_targets import with_column_targets
 
 X = torch.randn(20, 3, generator=torch.Generator().manual_seed(0))
 NUMBERS, CLASSES = X.sum(1, keepdim=True), X.argmax(1, keepdim=True)
@@ -97,17 +99,26 @@ def test_a_metric_gets_the_column_even_if_the_loss_does_not():
     assert run.history.accuracy[-1, 0] == pytest.approx(expected, rel=1e-5)
 
 
-def test_flat_targets_stay_flat_and_their_broadcast_is_announced(caplog):
-    model = FlatModel.from_module(nn.Linear(3, 1), rmse)
-    assert not as_model(model, data_of(NUMBERS[:, 0])).column_targets
-    assert "compares every output with every target" in caplog.text
+@pytest.mark.parametrize("name", ["loss", "metric"])
+def test_a_broadcast_of_flat_targets_is_refused_unless_it_is_meant(name):
+    def fitted(function):
+        functions = {"loss": nn.MSELoss(), name: function}
+        model = FlatModel.from_module(nn.Linear(3, 1), **functions)
+        return as_model(model, data_of(NUMBERS[:, 0]))
+
+    with pytest.raises(InvalidArgumentError, match=f"^{name}: .* got all pairs"):
+        fitted(rmse)
+    assert not fitted(lambda z, y: rmse(z.squeeze(-1), y)).column_targets
+    assert not fitted(lambda z, y: rmse(z, y.flatten())).column_targets
 
 
 @pytest.mark.parametrize("column", [True, False])
 def test_a_stored_run_keeps_its_shape_whichever_is_given_later(column, tmp_path):
     shapes = data_of(NUMBERS[:, 0]), data_of(NUMBERS)
     model = FlatModel.from_module(nn.Linear(3, 1), rmse)
-    run = simulate("path", shapes[column], model, rounds=2, folder=tmp_path)
+    # Only a stored run may have broadcast its flat targets.
+    first = model if column else with_column_targets(model, ())
+    run = simulate("path", shapes[column], first, rounds=2, folder=tmp_path)
     resumed = resume(tmp_path, rounds=4, data=shapes[not column], model=model)
-    whole = simulate("path", run.data, model, resumed.config)
+    whole = simulate("path", run.data, first, resumed.config)
     assert resumed.state.params.equal(whole.state.params)

@@ -1,6 +1,5 @@
 """The samples that a PyTorch loader takes from its dataset."""
 
-import logging
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, cast
@@ -10,8 +9,6 @@ from torch.utils import data as torch_data
 
 from dfl_unlearn.data.formats.dataset_items import ItemKeys, split_item
 from dfl_unlearn.errors import DataError
-
-_LOG = logging.getLogger(__name__)
 
 
 def loader_indices(
@@ -48,11 +45,10 @@ def loader_indices(
         isinstance(sampler, torch_data.DistributedSampler)
         and sampler.total_size > count
     ):
-        _LOG.warning(
-            "%s: its DistributedSampler gives %d samples to two peers, and forgetting "
-            "one copy leaves the other; give it drop_last=True",
-            place,
-            sampler.total_size - count,
+        raise DataError(
+            f"{place}: DistributedSampler must give each sample to one peer, got "
+            f"{sampler.total_size - count} that it repeats, of which a request would "
+            "leave a copy; give the sampler drop_last=True"
         )
     return None if len(rows) == count else rows
 
