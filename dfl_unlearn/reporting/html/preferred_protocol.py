@@ -26,11 +26,13 @@ def recommendation(settings: Sequence[Sequence[Row]]) -> Html:
         return Html()
     name, guarantee = winner
     where = "here" if len(settings) == 1 else "in every setting"
+    seeds = min(len({trial.seed for trial in row.trials}) for row in winners if row)
+    basis = "one seed; others may differ" if seeds == 1 else f"{seeds} seeds"
     return h.tag(
         "p",
         h.tag("b", f"Prefer {name} {where}"),
         f" ({guarantee}). Of the protocols that have a guarantee and score as well as "
-        "retraining, it needs the fewest gradients.",
+        f"retraining, it needs the fewest gradients. This rests on {basis}.",
         class_="advice",
     )
 

@@ -16,7 +16,7 @@ USUAL = {
 }
 
 
-def preferred(tmp_path, *changes, status="certified"):
+def preferred(tmp_path, *changes, status="certified", seeds=(0,)):
     """Return the advice of a study with one setting for each of the changes."""
 
     def rows(point, seed):
@@ -34,9 +34,13 @@ def preferred(tmp_path, *changes, status="certified"):
         ({"use": "retrain"}, certificate("exact")),
     ]
     axes = {"training.rounds": list(range(1, len(changes) + 1))}
-    root = make_sweep(tmp_path / "made", axes, rows, (0,), attempts=lambda *_: attempts)
+    root = make_sweep(
+        tmp_path / "made", axes, rows, seeds, attempts=lambda *_: attempts
+    )
     page = report_page(root)
     assert 'class="lead">The attack success rate after unlearning ranges' in page
+    basis = "one seed" if len(seeds) == 1 else f"{len(seeds)} seeds"
+    assert ("<b>Prefer" in page) == (f"This rests on {basis}" in page)
     return re.findall(r"<b>Prefer (\S+)", page)
 
 
@@ -53,6 +57,10 @@ def test_the_cheapest_protocol_that_can_replace_retraining_is_preferred(
     tmp_path, newton, expected
 ):
     assert preferred(tmp_path, {"newton-fisher": newton}) == [expected]
+
+
+def test_the_advice_counts_its_seeds(tmp_path):
+    assert preferred(tmp_path, {}, seeds=(0, 3, 4)) == ["newton-fisher"]
 
 
 def test_a_heuristic_result_is_never_preferred(tmp_path):
