@@ -38,6 +38,7 @@ from unittest import mock
 import numpy as np
 import pandas as pd
 import torch
+from published_estimates import minibatch_gradient_bound, secant_smoothness
 from rewind_fraction import rewind_fraction_for
 from settings import choose, folder_of
 
@@ -298,20 +299,19 @@ def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
     states, end = torch.stack([*path, run.state.params[0]]), run.state.params[0]
     rng = RngTree(settings.seed).child("constants")
     rough = (
-        estimate_smoothness(run.model, end, data, rng=rng, method="secant"),
-        estimate_gradient_bound(run.model, states, data, per_sample=False),
+        secant_smoothness(run.model, end, data, rng),
+        minibatch_gradient_bound(run.model, states, data),
     )
     better = (
-        estimate_smoothness(run.model, states, data, rng=rng, iterations=15),
-        estimate_gradient_bound(run.model, states, data),
+        float(
+            estimate_smoothness(run.model, states, data, rng=rng, iterations=15).value
+        ),
+        float(estimate_gradient_bound(run.model, states, data).value),
     )
     request, forgotten = first_rows(14), 14
     target = unlearn(run, request, "retrain").state.params
     for how, (smoothness, gradient) in (("published", rough), ("largest seen", better)):
-        print(
-            f"digits MLP, {how} estimates: L = {float(smoothness.value):.4g}, G = "
-            f"{float(gradient.value):.4g}"
-        )
+        print(f"digits MLP, {how} estimates: L = {smoothness:.4g}, G = {gradient:.4g}")
         for rewind in (0.1, 0.5, 0.95):
             method = R2d(rewind=rewind, epsilon=None)
             plain = unlearn(run, request, AtPeer(method=method)).state.params
@@ -320,8 +320,8 @@ def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
                 rewind_steps=method.rewind_steps(steps),
                 steps=steps,
                 learning_rate=run.config.local.learning_rate,
-                smoothness=float(smoothness.value),
-                gradient_bound=float(gradient.value),
+                smoothness=smoothness,
+                gradient_bound=gradient,
                 forget=forgotten,
                 samples=int(run.data.sizes[0]),
             )

@@ -13,10 +13,11 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
+import pytest
+from ray_faults import inject
 from ray_jobs import ROUGH, After, clean, daemon, kill, on_ray
 
 from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
-from dfl_unlearn.engine.ray.fault_hook import FAULT
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import DflUnlearnError
 
@@ -30,7 +31,7 @@ def digests(*workers):
     say("inline", clean().digest, clean(ROUGH).digest)
     with ray_session(max(map(int, workers))):
         for count in workers:
-            os.environ[FAULT] = f"delay:20:{count}"
+            inject(pytest.MonkeyPatch(), f"delay:20:{count}")
             run, rough = (on_ray(workers=int(count), **c) for c in ({}, CONFIG))
             say(count, run.digest, rough.digest)
 
@@ -50,7 +51,7 @@ def signal_comes(name, round_, folder):
 
 
 def ends(blow, folder):
-    os.environ[FAULT] = "delay:100"
+    inject(pytest.MonkeyPatch(), "delay:100")
     try:
         with raise_on_signals():
             on_ray(callbacks=[blow], folder=folder)

@@ -1,9 +1,9 @@
 """Workers killed in every round and phase, together, in a row and at random times."""
 
 import pytest
+from ray_faults import PHASES
 from ray_jobs import JOB, ROUGH, After, clean, hooked, kill, on_ray, worker_processes
 
-from dfl_unlearn.engine.ray.fault_hook import PHASES
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.rng import RngTree

@@ -6,6 +6,7 @@ import sys
 from dataclasses import replace
 
 import pytest
+from ray_faults import inject
 from trainings import (
     CASES,
     DATA,
@@ -23,7 +24,6 @@ from trainings import (
 )
 
 from dfl_unlearn import ExecutionConfig, ForgetRequest, load_run, resume, unlearn
-from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
@@ -164,6 +164,6 @@ KILLED = [
 @pytest.mark.ray
 @pytest.mark.parametrize("case", KILLED)
 def test_a_killed_worker_changes_no_bit(case, shared_ray, monkeypatch):
-    monkeypatch.setenv(FAULT, "worker:4:after-compute:0")
+    inject(monkeypatch, "worker:4:after-compute:0")
     done = on_ray(case, 2)
     assert CASES[case].trainer.form == "events" or done["rebuilt"]

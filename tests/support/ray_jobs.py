@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import psutil
 from networks import blobs
+from ray_faults import inject
 
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import (
@@ -18,7 +19,6 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     Straggler,
 )
-from dfl_unlearn.engine.ray.fault_hook import FAULT
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.load_and_save import load_topology
 
@@ -67,7 +67,7 @@ def on_ray(*, config=JOB, workers=3, callbacks=(), folder=None, **fields):
 
 
 def hooked(monkeypatch, *entries, **fields):
-    monkeypatch.setenv(FAULT, ",".join(entries))
+    inject(monkeypatch, *entries)
     return on_ray(**fields)
 
 

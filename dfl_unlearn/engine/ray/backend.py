@@ -42,7 +42,6 @@ from dfl_unlearn.engine.ray.block_assignment import (
     block_bytes,
     format_blocks,
 )
-from dfl_unlearn.engine.ray.fault_hook import read_injected_faults
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.ray.worker import StateKey, shard_data_digest
 from dfl_unlearn.engine.ray.worker_pool import (
@@ -103,7 +102,6 @@ class RayBackend:
         self._linked: tuple[object, list[ShardLinks]] | None = None
         self._told: list[ShardLinks] | None = None  # the links that the workers hold
         self._data = LocalData.of(setup.data, setup.config, setup.schedule)
-        self._faults = read_injected_faults()
         session = self._open.enter_context(
             ray_session(
                 len(self._cut),
@@ -116,7 +114,7 @@ class RayBackend:
         self._ray = session.ray
         self._crew = WorkerPool(session, self._execution, setup.config.blas_threads)
         self._crew.resize(len(self._cut))
-        self._reached, self._attempt = state.round, 0
+        self._reached = state.round
         self._losses: Counter[int] = Counter()
         self._memory_kills, self._halved = count_oom_kills(), 0
         self._fresh = False
@@ -187,11 +185,8 @@ class RayBackend:
 
     def _run_round(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         links = self._shard_links(t)
-        if t >= self._reached:
-            self._reached, self._attempt = t + 1, 0
-        elif t == self._reached - 1:
-            self._attempt += 1
-        key = self._state_key(self._attempt if t == self._reached - 1 else None)
+        self._reached = max(self._reached, t + 1)
+        key = self._state_key()
         sent: dict[tuple[int, int], Any] = {}
         faults: Sequence[ShardFaults | None] = [None] * len(links)
         if self._failing is not None:
@@ -400,8 +395,6 @@ class RayBackend:
         }
         prepared = actor.prepare.remote(
             ready,
-            s,
-            self._faults,
             self._setup.model,
             replace(config, schedule=None),  # workers are sent topology changes
             self._setup.rng,
@@ -412,8 +405,8 @@ class RayBackend:
         )
         self._crew.ask({s: prepared})
 
-    def _state_key(self, attempt: int | None = None) -> StateKey:
-        return StateKey(self._run, self._epoch, self._round, attempt)
+    def _state_key(self) -> StateKey:
+        return StateKey(self._run, self._epoch, self._round)
 
     def _shard_links(self, t: int) -> list[ShardLinks]:
         weights = mixing_sparsity_matrix(self._networks, self._failing, t)

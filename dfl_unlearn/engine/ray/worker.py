@@ -25,11 +25,6 @@ from dfl_unlearn.engine.kernels.compiler import (
     reuse_prebuilt_libraries,
 )
 from dfl_unlearn.engine.platform_fingerprint import check_matches_driver
-from dfl_unlearn.engine.ray.fault_hook import (
-    DiesWhenPickled,
-    InjectedFaults,
-    kill_this_process,
-)
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks
 from dfl_unlearn.errors import StaleStateError, StoreCorruptError
@@ -47,13 +42,11 @@ class StateKey:
         run: Id of the run.
         epoch: Number of times the state has been sent to the workers.
         round: Rounds completed in the state.
-        attempt: Number of earlier attempts of the round; None if it is only replayed.
     """
 
     run: str
     epoch: int
     round: int
-    attempt: int | None = None
 
 
 class Worker:
@@ -94,8 +87,6 @@ class Worker:
     def prepare(
         self,
         ready: str,
-        number: int,
-        faults: InjectedFaults,
         model: FlatModel,
         config: SimulationConfig,
         rng: RngTree,
@@ -121,7 +112,7 @@ class Worker:
             **{name: np.array(value) for name, value in counts.items()},
         )
         self._shard = Shard(LocalWork(data, model, config, rng), config)
-        self._ready, self._number, self._faults = ready, number, faults
+        self._ready = ready
         self._held = None
 
     def load(
@@ -150,7 +141,6 @@ class Worker:
         True, followed by the rows for each shard that needs any, in shard order.
         """
         self._check_state(key, "begin")
-        self._inject_faults(key, "before-compute")
         if links is not None:
             self._shard.switch_topology(links)
             self._links = links
@@ -167,9 +157,6 @@ class Worker:
             key.round, dict(zip(shards, incoming, strict=True))
         )
         self._held = (key.run, key.epoch, key.round + 1, "begin")
-        self._inject_faults(key, "after-compute")
-        if self._should_die(key, "during-return"):
-            return loss, DiesWhenPickled()
         return loss, norms
 
     def rows(self, key: StateKey) -> dict[str, Array]:
@@ -181,17 +168,6 @@ class Worker:
         wanted = (key.run, key.epoch, key.round, phase)
         if self._held != wanted:
             raise StaleStateError(f"worker holds {self._held}, asked for {wanted}")
-
-    def _should_die(self, key: StateKey, phase: str) -> bool:
-        return key.attempt is not None and self._faults.should_die(
-            self._number, key.round, key.attempt, phase
-        )
-
-    def _inject_faults(self, key: StateKey, phase: str) -> None:
-        """Inject the delay or death requested by the test hook."""
-        self._faults.inject_delay(self._number, key.round, key.attempt or 0, phase)
-        if self._should_die(key, phase):
-            kill_this_process()
 
 
 def shard_data_digest(inputs: Array, labels: Array) -> str:

@@ -10,7 +10,6 @@ certificate that uses them ``heuristic``.
 """
 
 from collections.abc import Callable
-from typing import Literal, get_args
 
 import torch
 from torch import Tensor
@@ -28,8 +27,6 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-
-SmoothnessMethod = Literal["power", "secant"]
 
 Count = Callable[[int], None]
 """Callback that receives a count of per-sample gradients or products."""
@@ -62,19 +59,13 @@ def estimate_smoothness(
     data: TensorBatch,
     *,
     rng: RngTree,
-    method: SmoothnessMethod = "power",
     iterations: int = 50,
-    draws: int = 100,
-    radius: float = 0.01,
     safety: float = 1.0,
     count: Count | None = None,
 ) -> Assumption:
-    r"""Estimate L of the mean loss, l2 term included, at the given points.
+    """Estimate L of the mean loss, l2 term included, at the given points.
 
-    ``power`` finds the Hessian eigenvalue of largest magnitude by power iteration, from
-    below. ``secant`` takes the largest :math:`\|\nabla f(\theta + \xi) - \nabla
-    f(\theta)\| / \|\xi\|` over random :math:`\xi`, as published code does at the final
-    parameters only; for a neural network this is far below the eigenvalue.
+    Power iteration finds the Hessian eigenvalue of largest magnitude, from below.
 
     Args:
         model: The model.
@@ -82,46 +73,26 @@ def estimate_smoothness(
             over them is used.
         data: The samples of the mean loss.
         rng: Draws directions, purpose ``method``.
-        method: The estimator.
-        iterations: Products per point, with ``power``.
-        draws: Directions per point, with ``secant``.
-        radius: Standard deviation of each entry of xi, with ``secant``.
+        iterations: Products per point.
         safety: Factor >= 1 on the result.
         count: Callback for the caller's cost accounting.
 
     Returns:
         The constant, with source ``estimated``, which cannot support a guarantee.
     """
-    validate.one_of(get_args(SmoothnessMethod), method=method)
-    validate.integer(at_least=1, iterations=iterations, draws=draws)
-    validate.number(above=0, radius=radius)
     objective, points, told = _prepare_estimate(model, params, data, safety, count)
     largest = 0.0
     for place, theta in enumerate(points):
-        if method == "power":
-            operator = objective.hessian(theta)
-            v = rng.normal(theta.shape, "method", request="smoothness", round=place)
-            for _ in range(iterations):
-                v = operator @ (v / torch.linalg.vector_norm(v))
-                told(operator.rows)
-                size = float(torch.linalg.vector_norm(v))
-                largest = max(largest, size)
-                if size == 0:  # the vector is in the Hessian's null space
-                    break
-            continue
-        base = objective.gradient(theta)
-        for draw in range(draws):
-            xi = radius * rng.normal(
-                theta.shape, "method", request="smoothness", round=place, draw=draw
-            )
-            change = objective.gradient(theta + xi) - base
-            largest = max(largest, float(change.norm() / xi.norm()))
-        told(objective.rows * (draws + 1))
-    how = (
-        f"power iteration, {iterations} products"
-        if method == "power"
-        else f"{draws} random directions of size {radius:g}"
-    )
+        operator = objective.hessian(theta)
+        v = rng.normal(theta.shape, "method", request="smoothness", round=place)
+        for _ in range(iterations):
+            v = operator @ (v / torch.linalg.vector_norm(v))
+            told(operator.rows)
+            size = float(torch.linalg.vector_norm(v))
+            largest = max(largest, size)
+            if size == 0:  # the vector is in the Hessian's null space
+                break
+    how = f"power iteration, {iterations} products"
     return Assumption(
         name="smoothness (beta)",
         value=safety * largest,
@@ -136,51 +107,37 @@ def estimate_gradient_bound(
     params: Tensor,
     data: TensorBatch,
     *,
-    per_sample: bool = True,
-    batch_size: int = 256,
     safety: float = 1.0,
     count: Count | None = None,
 ) -> Assumption:
-    """Estimate G, the norm of gradients of the data term, at the given points.
+    """Estimate G, the norm of one sample's data gradient, at the given points.
 
     Args:
         model: The model.
         params: Points of a trajectory, ``(S, P)``, or one point, ``(P,)``; the maximum
             over them is used.
         data: The samples.
-        per_sample: Use per-sample gradients, as the theorems require. False uses
-            minibatch means, as published code does, which underestimates single
-            samples.
-        batch_size: Samples per minibatch, in the order of the data.
         safety: Factor >= 1 on the result.
         count: Callback for the caller's cost accounting.
 
     Returns:
         The constant, with source ``estimated``, which cannot support a guarantee.
     """
-    validate.of_type(bool, per_sample=per_sample)
-    validate.integer(at_least=1, batch_size=batch_size)
     objective, points, told = _prepare_estimate(model, params, data, safety, count)
     largest = 0.0
     for theta in points:
-        if per_sample:
-            gradients = PerSampleGradients(model, theta)
-            for x, y, _ in iter_small_float64_batches(objective):
-                norms = gradients.gradients(x, y).norm(dim=1)
-                largest = max(largest, float(norms.max()))
-        else:
-            for rows in torch.arange(len(data)).split(batch_size):
-                part = TensorBatch(data.inputs[rows], data.labels[rows])
-                mean = mean_objective(model, part).gradient(theta) - model.l2 * theta
-                largest = max(largest, float(mean.norm()))
+        gradients = PerSampleGradients(model, theta)
+        for x, y, _ in iter_small_float64_batches(objective):
+            norms = gradients.gradients(x, y).norm(dim=1)
+            largest = max(largest, float(norms.max()))
         told(objective.rows)
-    what = "single samples" if per_sample else f"minibatches of {batch_size} samples"
     return Assumption(
         name="gradient bound (L)",
         value=safety * largest,
         source="estimated",
-        note=f"largest gradient of {what} at {len(points)} states, {objective.rows} "
-        f"samples in total, times {safety:g}; not a bound at other points",
+        note=f"largest gradient of single samples at {len(points)} states, "
+        f"{objective.rows} samples in total, times {safety:g}; not a bound at other "
+        "points",
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 from networks import blobs, ring_and_star
 from oracles import faults as oracle
+from ray_faults import inject
 from scipy.sparse import csr_array
 
 from dfl_unlearn import PeerData, load_topology
@@ -496,7 +497,7 @@ def test_workers_give_the_bits_of_one_process(models, policy):
 @pytest.mark.usefixtures("workers")
 def test_a_worker_killed_under_late_messages_changes_no_bit(monkeypatch):
     here = trained(BATCHES, LATE)
-    monkeypatch.setenv("DFL_UNLEARN_FAULT", "worker:9:during-return")
+    inject(monkeypatch, "worker:9:during-return")
     there = trained(BATCHES, LATE, engine="ray", workers=2, checkpoint_every=5)
     assert there.info["execution"]["rebuilt"] == 1
     assert there.digest == here.digest

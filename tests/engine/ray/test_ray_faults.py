@@ -12,15 +12,9 @@ from dfl_unlearn import resume
 from dfl_unlearn.engine.available_resources import count_oom_kills
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.ray import backend, worker_pool
-from dfl_unlearn.engine.ray.fault_hook import (
-    FAULT,
-    InjectedDeath,
-    InjectedFaults,
-    read_injected_faults,
-)
 from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.errors import ConfigError, ResourceError, StalledError
+from dfl_unlearn.errors import ResourceError, StalledError
 
 
 @pytest.fixture(scope="module")
@@ -211,63 +205,6 @@ def test_another_order_of_completion_changes_no_bit(session, monkeypatch):
     for seed in range(2):
         there = hooked(monkeypatch, f"delay:30:{seed}")
         assert there.digest == clean().digest
-
-
-# --- the hook ------------------------------------------------------------------------
-
-
-def test_the_hook_is_read(monkeypatch):
-    monkeypatch.setenv(
-        FAULT,
-        "driver:3:x,worker:1:before-compute,worker:2:during-return:*:3,"
-        "worker:4:after-compute:7,delay:20:abc",
-    )
-    assert read_injected_faults() == InjectedFaults(
-        deaths=(
-            InjectedDeath(round=1, phase="before-compute"),
-            InjectedDeath(round=2, phase="during-return", times=3),
-            InjectedDeath(round=4, phase="after-compute", which=7),
-        ),
-        delay_ms=20.0,
-        seed="abc",
-    )
-    monkeypatch.delenv(FAULT)
-    assert read_injected_faults() == InjectedFaults()
-
-
-@pytest.mark.parametrize(
-    "entry",
-    [
-        "worker:3",
-        "worker:x:before-compute",
-        "worker:0:before-compute",
-        "worker:3:sometime",
-        "worker:3:before-compute:-1",
-        "worker:3:before-compute:1:0",
-        "worker:3:before-compute:1:2:3",
-        "delay:soon",
-    ],
-)
-def test_a_wrong_entry_of_the_hook_is_refused(monkeypatch, entry):
-    monkeypatch.setenv(FAULT, entry)
-    with pytest.raises(ConfigError, match=FAULT):
-        read_injected_faults()
-
-
-@pytest.mark.parametrize("phase", ["before-compute", "after-compute", "during-return"])
-def test_a_death_strikes_where_it_should_only(phase):
-    faults = InjectedFaults(
-        deaths=(InjectedDeath(round=3, phase=phase, which=1, times=2),)
-    )
-    struck = [
-        (worker, t, attempt)
-        for worker in range(3)
-        for t in range(5)
-        for attempt in range(4)
-        if faults.should_die(worker, t, attempt, phase)
-    ]
-    assert struck == [(1, 2, 0), (1, 2, 1)]
-    assert not faults.should_die(1, 2, 0, "another")
 
 
 # --- Ray itself ---------------------------------------------------------------------

@@ -1,11 +1,11 @@
 """Retraining and long gossip run on the workers of a request's execution."""
 
 import pytest
+from ray_faults import inject
 
 import dfl_unlearn as dfl
 from dfl_unlearn.engine.ray import runtime
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.fault_hook import FAULT
 
 RAY = dfl.ExecutionConfig(engine="ray", workers=3)
 REQUEST = dfl.ForgetRequest.samples(5, [0, 4, 9])
@@ -43,7 +43,7 @@ def test_one_ray_serves_a_comparison_although_a_worker_dies(lossy, monkeypatch, 
     inline = dfl.compare(run, REQUEST, PROTOCOLS, reference=not lossy)
     sessions = recorded(monkeypatch, runtime, "_start_session")
     backends = recorded(monkeypatch, RayBackend, "start")
-    monkeypatch.setenv(FAULT, f"worker:{5 if lossy else 25}:after-compute:1")
+    inject(monkeypatch, f"worker:{5 if lossy else 25}:after-compute:1")
     spread = dfl.compare(run, REQUEST, PROTOCOLS, reference=not lossy, execution=RAY)
     assert (len(sessions), len(backends)) == (1, len(PROTOCOLS))
     assert any(backend.rebuilt for backend in backends)

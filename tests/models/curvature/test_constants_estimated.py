@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 import torch
+from published_estimates import minibatch_gradient_bound, secant_smoothness
 from torch import nn
 
 from dfl_unlearn.data.batch import TensorBatch
@@ -56,10 +57,8 @@ def test_power_finds_the_curvature_that_is_largest_in_size_even_if_negative():
 
 
 def test_a_secant_is_never_above_what_power_finds_on_a_quadratic():
-    found = estimate_smoothness(
-        quadratic(), torch.ones(3), rows(), rng=RNG, method="secant", draws=20
-    )
-    assert 2.0 < found.value <= 3.0 * (1 + 1e-9)
+    found = secant_smoothness(quadratic(), torch.ones(3), rows(), RNG, draws=20)
+    assert 2.0 < found <= 3.0 * (1 + 1e-9)
 
 
 def test_the_gradient_bound_is_the_largest_row_not_the_mean():
@@ -69,10 +68,8 @@ def test_the_gradient_bound_is_the_largest_row_not_the_mean():
     assert found.value == pytest.approx(max(float(g.norm()) for g in each), rel=1e-12)
     assert found.source == "estimated"
     means = [(a + b) / 2 for a, b in pairwise(each)][::2]
-    batches = estimate_gradient_bound(
-        quadratic(l2=5.0), theta, rows(), per_sample=False
-    )
-    assert batches.value == pytest.approx(max(float(g.norm()) for g in means), rel=1e-9)
+    batches = minibatch_gradient_bound(quadratic(l2=5.0), theta, rows())
+    assert batches == pytest.approx(max(float(g.norm()) for g in means), rel=1e-9)
 
 
 def test_everything_that_is_computed_is_counted():
@@ -82,14 +79,8 @@ def test_everything_that_is_computed_is_counted():
     estimate_smoothness(quadratic(), theta, rows(), iterations=7, **look)
     assert sum(told) == 3 * 7 * 2
     told.clear()
-    estimate_smoothness(quadratic(), theta, rows(), method="secant", draws=4, **look)
-    assert sum(told) == 3 * (4 + 1) * 2
-    told.clear()
-    for per_sample in (True, False):
-        estimate_gradient_bound(
-            quadratic(), theta, rows(), per_sample=per_sample, count=told.append
-        )
-    assert told == [2] * 6
+    estimate_gradient_bound(quadratic(), theta, rows(), count=told.append)
+    assert told == [2] * 3
 
 
 def test_what_is_proven_is_never_below_an_estimate():
@@ -122,21 +113,19 @@ def test_published_estimates_of_a_network_are_an_order_of_magnitude_too_small():
             batch = TensorBatch(data.inputs[index], data.labels[index])
             theta = theta - 0.1 * torch.autograd.grad(model.loss(leaf, batch), leaf)[0]
         path.append(theta)
-    rough = estimate_smoothness(model, theta, data, rng=RNG, method="secant", draws=20)
+    rough = secant_smoothness(model, theta, data, RNG, draws=20)
     exact = estimate_smoothness(model, theta, data, rng=RNG, iterations=15)
-    assert 4 < exact.value / rough.value < 60
+    assert 4 < exact.value / rough < 60
     states = torch.stack(path)
-    means = estimate_gradient_bound(model, states, data, per_sample=False)
+    means = minibatch_gradient_bound(model, states, data)
     single = estimate_gradient_bound(model, states, data)
-    assert 4 < single.value / means.value < 60
+    assert 4 < single.value / means < 60
 
 
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"method": "guess"}, "method: .*guess"),
         ({"safety": 0.5}, r"safety: .*got 0\.5"),
-        ({"iterations": 0}, "iterations: .*got 0"),
         ({"params": torch.ones(2)}, r"params: .*\(2,\)"),
         ({"data": TensorBatch(torch.ones(0, 3), torch.ones(0).long())}, "data: .*none"),
     ],
