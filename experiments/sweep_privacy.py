@@ -36,26 +36,26 @@ were chosen here so that most protocols pass; in a deployment they must be fixed
 looking at the data.
 
 A restarted script skips completed cases, even if it was killed. Writes to
-``runs/sweep_privacy/<name>``: one folder per sweep, ``table.csv``, ``figures/`` and
-``report.html`` with the curves.
+``runs/sweep_privacy/<name>``: one folder per sweep, ``table.csv``, ``figures/`` with
+the curves, and ``report.html`` for the sweep ``rewinding``.
 """
 
 import math
 from dataclasses import dataclass
-from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pandas as pd
+from matplotlib.figure import Figure
 from privacy_table import SHOWN, blamed, refusals, released, summary, verdicts
 from scipy.optimize import brentq
 from settings import choose, folder_of, told_missing
 
+from dfl_unlearn import plot, write_report
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
-from dfl_unlearn.reporting.plots.paper.figure import filled, render
-from dfl_unlearn.reporting.plots.sweeps import privacy_utility, save_sweep_figures
-from dfl_unlearn.reporting.report import write_report
+from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 CURVES = ("rewinding", "descent", "private")
@@ -125,16 +125,22 @@ def main(arguments: list[str] | None = None) -> None:
     print(table[SHOWN].to_string(index=False, float_format="%.4g"))
     for line in (*verdicts(table), *refusals(rows), *blamed(table)):
         print(line)
-    joined = SweepView.join([folder / name for name in CURVES])
-    (folder / "figures").mkdir(exist_ok=True)
-    figure = filled(partial(privacy_utility, joined))
-    for kind in ("png", "pdf"):
-        place = folder / "figures" / f"privacy-utility.{kind}"
-        place.write_bytes(render(figure, kind))
-    for name in ("caps", "clips"):
-        save_sweep_figures(views[name], folder / name / "figures", ("png", "pdf"))
-    write_report(joined, folder / "report.html")
+    for name, view in views.items():
+        save_sweep_figures(view, folder / name / "figures", ("png", "pdf"))
+    draw_curves(views, folder / "figures")
+    write_report(views["rewinding"], folder / "report.html")
     print(f"table, figures and report: {folder}")
+
+
+def draw_curves(views: dict[str, SweepView], folder: Path) -> None:
+    """Draw the privacy-utility curves with one panel for each training."""
+    figure = Figure(figsize=(12, 4.2), layout="constrained")
+    panels = figure.subplots(1, len(CURVES), sharey=True)
+    for name, axes in zip(CURVES, panels, strict=True):
+        plot(views[name], "privacy-utility", ax=axes, title=name)
+    folder.mkdir(exist_ok=True)
+    for kind in ("png", "pdf"):
+        figure.savefig(folder / f"privacy-utility.{kind}", dpi=150)
 
 
 def sweeps_of(settings: Settings) -> dict[str, Sweep]:

@@ -10,7 +10,7 @@ AXIS = "forget.0.nodes"
 
 
 @pytest.mark.long
-def test_joined_sweeps_number_their_lists_together(tmp_path):
+def test_a_sweep_numbers_its_lists_of_nodes(tmp_path):
     base = {
         "topology": {"use": "path", "n": 3},
         **inputs(people(), "sgc"),
@@ -19,9 +19,8 @@ def test_joined_sweeps_number_their_lists_together(tmp_path):
         "unlearning": [{"use": "retrain"}],
         "evaluation": {"metrics": ["test-accuracy"]},
     }
-    for name, lists in (("first", [[31], [31, 42]]), ("second", [[42]])):
-        run_sweep(Sweep(base=base, axes={AXIS: lists}), tmp_path / name)
-    view = SweepView.join([tmp_path / "first", tmp_path / "second"])
+    run_sweep(Sweep(base=base, axes={AXIS: [[31], [31, 42], [42]]}), tmp_path / "nodes")
+    view = SweepView.open(tmp_path / "nodes")
     one, both, other = (case.point[AXIS] for case in view.cases)
     assert len({one, both, other}) == 3
     assert "31" not in one + both

@@ -9,7 +9,7 @@ import networkx as nx
 import pytest
 
 import dfl_unlearn as dfl
-from dfl_unlearn import BenchmarkResult, Sweep, SweepView, run_sweep
+from dfl_unlearn import Sweep, SweepView, run_sweep
 from dfl_unlearn.errors import ConfigMismatchError
 from dfl_unlearn.migrations import settings
 from tests.released.archives import RELEASES, contents, unpack
@@ -139,26 +139,6 @@ def test_a_tuning_returns_its_stored_trials_and_takes_no_seed(other_default):
         with pytest.raises(ConfigMismatchError, match="new folder"):
             dfl.tune(**study | change)
     assert contents("tuning") == before
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("release", "stored"),
-    [
-        (2, ["newton-fisher (0.1.0)", "rr-du (up to 0.3.0)"]),
-        (9, ["newton-fisher (0.8.0)", "rr-du (0.8.0)"]),
-    ],
-)
-def test_joined_studies_keep_their_algorithms_apart(release, stored):
-    unpack(release)
-    alone = counts(SweepView.open("sweeps/protocols"))
-    assert alone == {"newton-fisher": 2, "rr-du": 2}
-    run_sweep(sweep_of(release, "protocols", (2,)), "new")
-    joined = SweepView.join(["sweeps/protocols", "new"])
-    expected = {"newton-fisher": 1, "rr-du": 1} | dict.fromkeys(stored, 2)
-    assert counts(joined) == expected
-    frame = BenchmarkResult.of(joined).to_frame().query("method != 'before'")
-    assert dict(zip(frame["method"], frame["runs"], strict=True)) == expected
 
 
 def test_a_folder_that_mixes_two_algorithms_lists_them_apart():

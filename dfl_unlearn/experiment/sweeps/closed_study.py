@@ -47,7 +47,7 @@ def refuse_to_extend(root: Path, wish: str) -> NoReturn:
 def finished_cases(root: Path, *, retry_failed: bool) -> Sequence[Case]:
     """Return the cases of a closed study, unless one of them is left to run."""
     plan = read_sweep_plan(root)
-    cases = read_cases(root, plan, plan["name"])
+    cases = read_cases(root, plan)
     for case in cases:
         is_retried = retry_failed and case.status == "failed" and case.has_crashed
         if is_retried or case.status in ("partial", "missing"):

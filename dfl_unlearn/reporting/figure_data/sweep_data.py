@@ -26,7 +26,7 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
 from dfl_unlearn.reporting.results.axis_labels import (
     axis_value_text,
-    protocols_at_plan_index,
+    protocol_at_plan_index,
 )
 from dfl_unlearn.reporting.results.cell import Cell
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
@@ -170,16 +170,15 @@ class SweepLines:
     where: Where = None
     columns: Sequence[str | None] = ()
 
-    @cached_property
+    @property
     def axes(self) -> tuple[str, ...]:
-        """The varied axes, preceded by ``sweep`` if several sweeps were joined."""
-        several = len({case.sweep for case in self.view.cases}) > 1
-        return (*(("sweep",) if several else ()), *self.view.axes)
+        """The varied axes."""
+        return self.view.axes
 
     @cached_property
     def axis_names(self) -> tuple[str, ...]:
         """Display names of the axes."""
-        return tuple(self.view.names.titles.get(axis, axis) for axis in self.axes)
+        return tuple(self.view.names.titles[axis] for axis in self.axes)
 
     @cached_property
     def setting_axes(self) -> tuple[int, ...]:
@@ -243,8 +242,8 @@ class SweepLines:
             keys = field.strip().split(".")
             if len(keys) < 3 or keys[0] != "unlearning" or not keys[1].isdecimal():
                 return False
-            names.update(protocols_at_plan_index(int(keys[1]), self.view.plans))
-        return bool(names) and re.split("[ .]", protocol)[0] not in names
+            names.add(protocol_at_plan_index(int(keys[1]), self.view.plan))
+        return any(names) and re.split("[ .]", protocol)[0] not in names
 
     @cached_property
     def _further_columns(self) -> list[str]:
@@ -281,10 +280,11 @@ class SweepLines:
         """The point of each case, by case name."""
         names = {axis: self.view.names.in_figures(axis) for axis in self.view.axes}
         points = {}
-        for case, sweep in zip(self.view.cases, self.view.sweeps, strict=True):
+        for case in self.view.cases:
             cells = {axis: _or_blank(shown(x)) for axis, x in case.point.items()}
-            values = {axis: names[axis].get(x, x) for axis, x in cells.items()}
-            points[case.name] = tuple(values.get(axis, sweep) for axis in self.axes)
+            points[case.name] = tuple(
+                names[axis].get(x, x) for axis, x in cells.items()
+            )
         return points
 
     @cached_property
@@ -425,7 +425,7 @@ def bound_remark(lines: Iterable[SummaryLine]) -> str:
 
 def other_axes(sweep: SweepLines) -> list[str]:
     """Return all that can tell lines apart; an axis comes after its dimensions."""
-    names = ["sweep", "request"]
+    names = ["request"]
     names += (
         name for axis in sweep.view.axes for name in (*sweep.parts_of(axis), axis)
     )
@@ -434,7 +434,7 @@ def other_axes(sweep: SweepLines) -> list[str]:
 
 
 def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
-    """Format ``axis = value`` pairs, skipping axes that a joined sweep lacks."""
+    """Format ``axis = value`` pairs, skipping those without a value."""
     return ", ".join(
         f"{name} = {axis_value_text(value)}"
         for name, value in zip(names, values, strict=True)

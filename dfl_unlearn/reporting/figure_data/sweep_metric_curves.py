@@ -141,7 +141,7 @@ def heat_map_grids_by_protocol(
     lines = [line for line in lines if not any(_lacks(sweep, line, a) for a in axes)]
     across, up = (_axis_scale(sweep, lines, axis) for axis in axes)
     grids, claims = {}, {}
-    by = distinguishing_axes(lines, [], ("sweep", "request"))
+    by = distinguishing_axes(lines, [], ("request",))
     parts = {
         " ".join([name, *values]).strip(): part
         for values, own in _group_by(lines, by).items()

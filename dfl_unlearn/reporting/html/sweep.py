@@ -14,7 +14,6 @@ from typing import Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn._core.row_names import number_repeated_names
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.figure_data.recovery_curves import recovery_of_sweep
@@ -40,7 +39,6 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
     epsilon_was_swept,
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence, footer
-from dfl_unlearn.reporting.results.axis_labels import axis_display_names
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, side_by_side
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.sweep_cases import HIDDEN_LIST, without_ids
@@ -122,25 +120,19 @@ def _header(sweep: SweepLines, table: BenchmarkTable) -> Html:
 
 
 def _configuration_section(view: SweepView) -> Html:
-    parts: list[Html] = []
-    names = number_repeated_names([plan["name"] for plan in view.plans])
-    for name, plan in zip(names, view.plans, strict=True):
-        axes = axis_display_names(list(plan["axes"]), [plan])
-        facts = {
-            "Varied": "; ".join(axes) or "nothing",
-            "Seeds": ", ".join(map(str, plan["seeds"])),
-        }
-        if len(names) > 1:
-            parts.append(h.tag("h3", name))
-        parts += [h.description_list(facts.items()), _reproduction_block(plan)]
-    return h.section("Configuration", *parts)
+    facts = {
+        "Varied": "; ".join(view.names.titles.values()) or "nothing",
+        "Seeds": ", ".join(map(str, view.seeds)),
+    }
+    listed = h.description_list(facts.items())
+    return h.section("Configuration", listed, _reproduction_block(view.plan))
 
 
 def _reproduction_block(plan: Mapping[str, Any]) -> Html:
     """Return the configuration, and a command if that alone repeats the sweep."""
     if "base" not in plan:
         return Html()
-    plan = without_ids(plan, {})
+    plan = without_ids(plan)
     asked = {
         key: plan[key]
         for key in ("mode", "samples", "seeds")

@@ -22,8 +22,7 @@ from dfl_unlearn.evaluation.refutation import refutation
 from dfl_unlearn.migrations.attempts import algorithm_of
 from dfl_unlearn.migrations.release import RELEASE, version_name
 from dfl_unlearn.reporting.results.run_view import protocol_settings
-from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_join import stored_config
+from dfl_unlearn.reporting.results.sweep_cases import Case, stored_config
 from dfl_unlearn.simulation.folder.commit_request import LEDGER
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import Outcome, label_of

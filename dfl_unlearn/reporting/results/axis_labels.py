@@ -24,17 +24,15 @@ _WORDS = {
 }
 
 
-def axis_display_names(
-    axes: Sequence[str], plans: Sequence[Mapping[str, Any]]
-) -> tuple[str, ...]:
+def axis_display_names(axes: Sequence[str], plan: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the shortest unambiguous display name of each axis.
 
     This is the setting alone (``epsilon``), else the setting with its owner (``epsilon
     of rr-du``), else the axis as written in the sweep file.
     """
-    short = [_axis_display_name(axis, plans, whose=False) for axis in axes]
+    short = [_axis_display_name(axis, plan, whose=False) for axis in axes]
     longer = [
-        _axis_display_name(axis, plans, whose=short.count(name) > 1)
+        _axis_display_name(axis, plan, whose=short.count(name) > 1)
         for axis, name in zip(axes, short, strict=True)
     ]
     return tuple(
@@ -62,12 +60,10 @@ def chooses_protocol(axis: str) -> bool:
     return re.fullmatch(r"unlearning(\.\d+(\.use)?)?", axis) is not None
 
 
-def protocols_at_plan_index(
-    place: int, plans: Sequence[Mapping[str, Any]]
-) -> list[str]:
-    """Return the protocols at an index of ``unlearning`` in any of the plans."""
-    lists = (plan.get("base", {}).get("unlearning", ()) for plan in plans)
-    return sorted({str(each[place].get("use")) for each in lists if place < len(each)})
+def protocol_at_plan_index(place: int, plan: Mapping[str, Any]) -> str:
+    """Return the protocol at an index of the plan's ``unlearning``, or ""."""
+    forms = plan.get("base", {}).get("unlearning", ())
+    return str(forms[place].get("use")) if place < len(forms) else ""
 
 
 def with_fault_kind(field: str, experiment: Any) -> str:
@@ -78,12 +74,10 @@ def with_fault_kind(field: str, experiment: Any) -> str:
     return f"{FAULTS}.{kind}.{key}" if kind and is_fault else field
 
 
-def _axis_display_name(
-    axis: str, plans: Sequence[Mapping[str, Any]], *, whose: bool
-) -> str:
+def _axis_display_name(axis: str, plan: Mapping[str, Any], *, whose: bool) -> str:
     owners: dict[str, dict[str, None]] = {}
     for field in axis.split(","):
-        setting, owner = _setting_and_owner(field.strip(), plans)
+        setting, owner = _setting_and_owner(field.strip(), plan)
         # A single letter, such as the p of a random graph, needs its owner.
         needed = owner and (whose or len(setting) == 1)
         owners.setdefault(setting, {}).update({owner: None} if needed else {})
@@ -93,17 +87,15 @@ def _axis_display_name(
     )
 
 
-def _setting_and_owner(
-    field: str, plans: Sequence[Mapping[str, Any]]
-) -> tuple[str, str]:
-    field = with_fault_kind(field, entry_at(list(plans), "0.base"))
+def _setting_and_owner(field: str, plan: Mapping[str, Any]) -> tuple[str, str]:
+    field = with_fault_kind(field, plan.get("base"))
     keys = field.removesuffix(".use").split(".")
     named = [key.replace("_", " ") for key in keys if not key.isdecimal()] or keys
     if keys[0] == "unlearning" and keys[1:] and keys[1].isdecimal():
         place = f"protocol {int(keys[1]) + 1}"
-        if keys[1] == "0" and not protocols_at_plan_index(1, plans):
+        if keys[1] == "0" and not protocol_at_plan_index(1, plan):
             place = "protocol"
-        owner = " or ".join(protocols_at_plan_index(int(keys[1]), plans)) or place
+        owner = protocol_at_plan_index(int(keys[1]), plan) or place
         return (named[-1], owner) if named[1:] else (place, "")
     owner = f"the {_WORDS.get(named[0], named[0])}" if named[1:] else ""
     if field.startswith(FAULTS) and named[4:]:

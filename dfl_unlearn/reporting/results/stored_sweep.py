@@ -1,4 +1,4 @@
-"""What the folders of a sweep hold: plans, cases, attempts and metric rows."""
+"""What the folder of a sweep holds: its plan, cases, attempts and metric rows."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,19 +20,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class StoredSweep:
-    """The contents of a sweep's folders; ``SweepView`` describes the attributes."""
+    """The contents of a sweep's folder; ``SweepView`` describes the attributes."""
 
-    folders: tuple[Path, ...]
+    root: Path
     name: str
     axes: tuple[str, ...]
     seeds: tuple[int, ...]
     cases: tuple[Case, ...]
-    plans: tuple[Mapping[str, Any], ...]
-
-    @property
-    def plan(self) -> Mapping[str, Any]:
-        """``sweep.json`` of the folder, or of the first one."""
-        return self.plans[0]
+    plan: Mapping[str, Any]
 
     @cached_property
     def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:

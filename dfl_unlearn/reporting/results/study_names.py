@@ -68,10 +68,9 @@ class StudyNames:
 
     def __init__(self, view: StoredSweep) -> None:
         """Find what tells the cases apart."""
-        titles = axis_display_names(view.axes, view.plans)
+        titles = axis_display_names(view.axes, view.plan)
         self.titles = dict(zip(view.axes, titles, strict=True))
         self._cases = {case.name: case for case in view.cases}
-        self._is_joined = len({case.setting for case in view.cases}) > 1
         self._given = _given_names(view)
         self._chosen = list(filter(chooses_protocol, view.axes))
         forms = [form for case in view.cases for form in self._protocols(case)]
@@ -109,7 +108,7 @@ class StudyNames:
 
     def title(self, case: Case, request: str) -> str:
         """Return the title of a case's setting, given the words for a request or ""."""
-        words = [case.sweep] * self._is_joined
+        words = []
         for axis, text in self.setting(case).items():
             if request and is_request_axis(axis):
                 continue
@@ -134,7 +133,7 @@ class StudyNames:
         for case in self._cases.values():
             value, name = case.point[axis], self._name(axis, case)
             text: str = names[_key(value)]
-            if value is None and has_tables and not self._is_joined:
+            if value is None and has_tables:
                 texts[""] = text  # the default, such as no schedule, has an empty cell
                 continue
             if not name and not isinstance(value, Mapping | list):
@@ -202,11 +201,10 @@ class StudyNames:
 def _given_names(view: StoredSweep) -> dict[tuple[str, str], str]:
     """Return the names from the user's dictionaries, by axis and value."""
     names = {}
-    for folder, plan in zip(view.folders, view.plans, strict=True):
-        with reraise_as_corruption(folder / PLAN):
-            for axis, given in plan.get("names", {}).items():
-                for value, name in zip(plan["axes"][axis], given, strict=True):
-                    names[axis, _key(value)] = validate.strip_control_chars(name)
+    with reraise_as_corruption(view.root / PLAN):
+        for axis, given in view.plan.get("names", {}).items():
+            for value, name in zip(view.plan["axes"][axis], given, strict=True):
+                names[axis, _key(value)] = validate.strip_control_chars(name)
     return names
 
 
@@ -273,12 +271,12 @@ def _kind(one: StatedValue, settings: Settings) -> str:
 
 def _in_words(one: StatedValue, settings: Settings, keys: Sequence[str]) -> str:
     """Return the title of a table without a kind: ``learning rate=0.1, rounds=5``."""
-    titles = axis_display_names([f"{one.field}.{key}" for key in keys], ())
+    titles = axis_display_names([f"{one.field}.{key}" for key in keys], {})
     words = [
         f"{title}={axis_value_text(settings[key])}"
         for key, title in zip(keys, titles, strict=True)
         if key in settings
     ]
     if keys and not words:
-        return f"default {axis_display_names([one.field], ())[0]}"
+        return f"default {axis_display_names([one.field], {})[0]}"
     return ", ".join(words) or shortened(shown(one.value)) or "default"

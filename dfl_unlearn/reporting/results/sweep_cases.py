@@ -19,6 +19,7 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.errors import InputFileError, RunLockedError, UnsupportedFormatError
 from dfl_unlearn.migrations import upgraded
+from dfl_unlearn.migrations.opened.experiments import upgraded_experiment
 from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.reporting.results.case_notes import CaseNote, notes_from_json
 from dfl_unlearn.reporting.results.missing_results import is_deliberate
@@ -61,9 +62,6 @@ class Case:
 
     Attributes:
         name: First 12 hex digits of its configuration's hash, and its folder's name.
-        sweep: The sweep that it belongs to.
-        setting: Key shared by cases whose sweeps share their points: those of one
-            folder, or joined ones with the same base configuration.
         point: This case's value on each axis, in axis order.
         seed: Its seed.
         folder: Its run folder; need not exist.
@@ -89,8 +87,6 @@ class Case:
     seed: int
     folder: Path
     status: Status
-    sweep: str = ""
-    setting: str = ""
     digest: str = ""
     start: str = ""
     seconds: float | None = None
@@ -119,7 +115,16 @@ class Case:
 def point_key(case: Case) -> str:
     """Return a key that is equal for all replicates of one point."""
     values = [_int_as_float(value) for value in case.point.values()]
-    return to_json("point", [case.setting, values])
+    return to_json("point", values)
+
+
+def stored_config(case: Case) -> Any:
+    """Return a case's ``config.json``; None if the case has not begun."""
+    place = case.folder / "config.json"
+    with reraise_as_corruption(place):
+        if not place.is_file():
+            return None
+        return upgraded_experiment(from_json(place.read_text("utf-8")))
 
 
 def topology_family(case: Case) -> str:
@@ -193,10 +198,9 @@ def _in_present_format(place: Path, stored: Any) -> dict[str, Any]:
     return found
 
 
-def without_ids(
-    plan: Mapping[str, Any], numbers: dict[str, int], *, axes_only: bool = False
-) -> dict[str, Any]:
-    """Return a plan in which the ``numbers`` replace lists of ids, nodes or edges."""
+def without_ids(plan: Mapping[str, Any], *, axes_only: bool = False) -> dict[str, Any]:
+    """Return a plan in which numbers replace lists of ids, nodes or edges."""
+    numbers: dict[str, int] = {}
 
     def hidden(key: str, value: Any) -> Any:
         if isinstance(value, Mapping):
@@ -249,11 +253,11 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
         names.add(entry["case"])
 
 
-def read_cases(root: Path, plan: Mapping[str, Any], sweep: str) -> tuple[Case, ...]:
-    """Return the plan's cases with their status, in order, for the sweep's name."""
+def read_cases(root: Path, plan: Mapping[str, Any]) -> tuple[Case, ...]:
+    """Return the plan's cases with their status, in order."""
     failures = _read_last_failures(root)
     return tuple(
-        _load_case(root, plan, entry, sweep, failures.get(entry["case"]))
+        _load_case(root, plan, entry, failures.get(entry["case"]))
         for entry in plan["cases"]
     )
 
@@ -262,7 +266,6 @@ def _load_case(
     root: Path,
     plan: Mapping[str, Any],
     entry: Mapping[str, Any],
-    sweep: str,
     failure: Mapping[str, Any] | None,
 ) -> Case:
     folder = root / CASES / entry["case"]
@@ -282,7 +285,6 @@ def _load_case(
         }
     return Case(
         name=entry["case"],
-        sweep=sweep,
         point={axis: entry["point"][axis] for axis in plan["axes"]},
         seed=entry["seed"],
         folder=folder,

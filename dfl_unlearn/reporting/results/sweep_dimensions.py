@@ -22,8 +22,7 @@ from dfl_unlearn.reporting.results.resolved_settings import (
     resolved_settings,
     stated_values,
 )
-from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_join import stored_config
+from dfl_unlearn.reporting.results.sweep_cases import Case, stored_config
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.topology_and_history import read_topology
 
@@ -92,7 +91,7 @@ def setting_dimensions(cases: Sequence[Case], axes: Sequence[str]) -> list[Dimen
     varied = [one for axis in axes for one in _varied_settings(cases, axis, axes)]
     fields = [_field_by_kind(path, values, cases) for _, path, values in varied]
     names = _unique_names(fields, [path for _, path, _ in varied])
-    *titles, _ = axis_display_names([*fields, _SIZE], ())
+    *titles, _ = axis_display_names([*fields, _SIZE], {})
     dimensions = []
     for (axis, path, values), name, title in zip(varied, names, titles, strict=True):
         known = {case: value for case, value in values.items() if value is not None}
@@ -153,7 +152,7 @@ def resolved_dimensions(
             word = setting_word(path)
             name = next(x for x in (word, f"training-{word}", path) if x not in taken)
             taken.add(name)
-            (title,) = axis_display_names([path], ())
+            (title,) = axis_display_names([path], {})
             dimensions.append(
                 Dimension(name=name, path=path, axis="", title=title, values=values)
             )

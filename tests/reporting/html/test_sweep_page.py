@@ -174,37 +174,6 @@ def test_an_axis_of_other_protocols_splits_no_curve_where_seeds_failed(tmp_path)
     assert not panel.setting
 
 
-def test_joined_trainings_are_compared_though_each_has_its_own_retraining(tmp_path):
-    roots = []
-    for name, form, off in (("newton", NEWTON, 0.0), ("walk", WALK, 0.1)):
-
-        def rows(point, seed, form=form, off=off):
-            kept = {form["use"], "fine-tune"}
-            found = accuracy(0.8 + 0.01 * seed, 0.7 + 0.01 * seed, 0.7 + off)
-            return [one for one in found if one["protocol"] in kept]
-
-        def attempts(point, seed, form=form):
-            epsilon = point["unlearning.0.epsilon"]
-            return [(form | {"epsilon": epsilon}, claimed(epsilon)), (TUNE, None)]
-
-        roots.append(
-            make_sweep(
-                tmp_path / name,
-                {"unlearning.0.epsilon": [0.5, 1.0]},
-                rows,
-                name=name,
-                base={"unlearning": [form, TUNE], "model": {"use": name}},
-                attempts=attempts,
-            )
-        )
-    (panel,) = utility_vs_epsilon_panels(SweepLines(SweepView.join(roots)))
-    assert [curve.name for curve in panel.curves] == [
-        "newton-fisher",
-        "fine-tune",
-        "rr-du",
-    ]
-
-
 def test_a_chart_of_one_epsilon_is_not_drawn(tmp_path):
     page = page_of(network_sweep(tmp_path / "made"))
     assert 'id="privacy-utility"' not in page
@@ -386,14 +355,6 @@ def test_no_command_is_offered_that_lacks_an_input(tmp_path, lacking):
     assert "dfl-unlearn sweep" not in words
 
 
-def test_several_sweeps_make_one_page(privacy, tmp_path):
-    other = privacy_sweep(tmp_path / "other", seeds=(5,), name="other")
-    view = SweepView.join([privacy, other])
-    words = text_of(sweep_page(view))
-    assert "Sweep made + other" in words
-    assert "All 24 cases are complete." in words
-
-
 def test_a_folder_that_is_none_is_refused(tmp_path):
     with pytest.raises(InputFileError):
         write_report(tmp_path, tmp_path / "report.html")
@@ -425,47 +386,5 @@ def main_of(arguments):
     return 0
 
 
-def test_an_axis_that_a_joined_sweep_lacks_is_not_named():
+def test_an_axis_without_a_value_is_not_named():
     assert format_axis_values(["a", "b", "c"], [0.5, "", "ring"]) == "a = 0.5, c = ring"
-
-
-def joined(tmp_path, seeds):
-    """Two folders with more seeds of the same points; the second is heuristic."""
-    claims = zip(("first", "more"), ("certified", "heuristic"), seeds, strict=True)
-    return SweepView.join(
-        [
-            privacy_sweep(tmp_path / name, name=name, status=status, seeds=given)
-            for name, status, given in claims
-        ]
-    )
-
-
-def test_a_point_of_joined_sweeps_keeps_its_claims_and_seeds(tmp_path):
-    sweep = SweepLines(joined(tmp_path, [(0, 1), (2, 3)]))
-    newton = [line for line in sweep.utility if line.group[1] == "newton-fisher"]
-    assert len(newton) == 6
-    assert {line.group[0][0] for line in newton} == {"first + more"}
-    assert {line.claim.status for line in newton} == {"certified"}
-    assert {line.after.count for line in newton} == {4}
-    walk = [line for line in sweep.utility if line.group[1] == "rr-du"]
-    assert {line.claim.status for line in walk} == {"heuristic"}
-    assert {line.claim.epsilon for line in walk} == {None}
-
-
-def test_a_page_of_joined_sweeps_says_which_lies_where(tmp_path):
-    view = joined(tmp_path, [(0, 1), (2, 3)])
-    page = sweep_page(view)
-    words = text_of(page)
-    assert "Each point was configured with 4 seeds" in words
-    table = re.search(r'id="on-cases".*?</table>', page, re.S).group(0)
-    assert len(re.findall(">first<", table)) == len(re.findall(">more<", table)) == 12
-
-
-def test_joined_sweeps_of_one_name_show_the_weaker_claim(tmp_path):
-    folders = [
-        privacy_sweep(tmp_path / status, status=status, seeds=(k,))
-        for k, status in enumerate(("certified", "heuristic"))
-    ]
-    words = text_of(sweep_page(SweepView.join(folders)))
-    assert "made (2) Varied" in words
-    assert set(re.findall(r"rr-du [\d.]+ ± [\d. ]+ ([a-z]+)", words)) == {"heuristic"}

@@ -2,7 +2,7 @@ import pytest
 
 from dfl_unlearn.reporting.results.axis_labels import axis_display_names
 
-PLANS = [{"base": {"unlearning": [{"use": u} for u in ("scrub", "rr-du", "rr-du")]}}]
+PLAN = {"base": {"unlearning": [{"use": u} for u in ("scrub", "rr-du", "rr-du")]}}
 BOTH = "unlearning.0.epsilon,unlearning.1.epsilon"
 
 
@@ -22,4 +22,4 @@ BOTH = "unlearning.0.epsilon,unlearning.1.epsilon"
     ],
 )
 def test_axes_get_the_shortest_words_that_keep_them_apart(names):
-    assert axis_display_names(list(names), PLANS) == tuple(names.values())
+    assert axis_display_names(list(names), PLAN) == tuple(names.values())

@@ -24,11 +24,7 @@ def cases_section(sweep: SweepLines, page_folder: Path | None) -> Html:
     head = [*sweep.axis_names, "seed", "case"]
 
     def point(case: Case) -> list[str]:
-        values = dict(zip(sweep.axes, sweep.points_by_case[case.name], strict=True))
-        return [
-            case.sweep if k == "sweep" else axis_value_text(x)
-            for k, x in values.items()
-        ]
+        return list(map(axis_value_text, sweep.points_by_case[case.name]))
 
     def table(chosen: Sequence[Case], titles: Sequence[str], cells: _Cells) -> Html:
         rows = (
