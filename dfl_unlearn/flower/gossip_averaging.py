@@ -146,22 +146,10 @@ class PeerModels:
         self._trained[peer] = counters
         return row
 
-    def discard_local_updates(self) -> None:
-        """Discard the local updates since the last mixing."""
-        self._trained = {}
-
-    def apply_without_averaging(self) -> None:
-        """Apply the local updates without averaging."""
-        self.rows = self._trained_or_current_rows().copy()
-
-    def gossip(
-        self, *, form: str = "atc", weights: Mapping[int, float] | None = None
-    ) -> None:
+    def gossip(self, *, weights: Mapping[int, float] | None = None) -> None:
         """End a round. A peer that did not train relays its current model.
 
         Args:
-            form: ``atc`` averages the trained models; ``cta`` averages the previous
-                models and adds each peer's local update.
             weights: n_i of the peers that trained. An update is then scaled by N n_i /
                 sum(n), so that the mean model moves as FedAvg's model does. Arrays
                 named as torch's running statistics are scaled only for an exact mean.
@@ -174,16 +162,14 @@ class PeerModels:
             for peer, weight in weights.items():
                 local[peer] += (n * weight / total - 1) * (local[peer] - before[peer])
             is_complete = np.isclose(network.weights.data, 1 / n).sum() == n**2
-            if form == "cta" or not is_complete:  # a variance could become negative
+            if not is_complete:  # a variance could become negative
                 for name, place in self.layout.places.items():
                     if place.span and name.endswith(("running_mean", "running_var")):
                         local[:, place.span] = unscaled[:, place.span]
-        sent = torch.from_numpy(local if form == "atc" else before)
+        sent = torch.from_numpy(local)
         matrix = as_csr(network.weights, sent.dtype)
         mixed = torch.from_numpy(np.empty_like(before))
         self.rows = mix(sent, matrix, out=mixed).numpy()
-        if form == "cta":
-            self.rows += local - before
         self.rounds += 1
 
     def _trained_or_current_rows(self) -> Rows:

@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -61,7 +61,6 @@ class Gossip(Strategy):
         topology: Any = "ring",
         *,
         peers: int | None = None,
-        form: Literal["atc", "cta"] = "atc",
         weighted_by_key: str | None = None,
         evaluate_every: int = 1,
         strict: bool = True,
@@ -73,8 +72,6 @@ class Gossip(Strategy):
             topology: A name, a file, a graph, a ``Topology`` or a schedule of them.
             peers: Number of Flower nodes to wait for. With a name or a file, None takes
                 those connected once none has joined for a second.
-            form: ``atc`` averages the trained models; ``cta`` averages the previous
-                models and adds each peer's local update.
             weighted_by_key: A metric n_i, such as ``"num-examples"``. A peer's update
                 is then scaled by N n_i / sum(n), which on ``"complete"`` is FedAvg.
             evaluate_every: Rounds between evaluations at the peers; 0 is never.
@@ -85,7 +82,6 @@ class Gossip(Strategy):
         Raises:
             InvalidArgumentError: If parameters are passed with a topology object.
         """
-        validate.one_of(("atc", "cta"), form=form)
         validate.integer(evaluate_every=evaluate_every, at_least=0)
         peers = parameters.pop("n", peers)
         named = isinstance(topology, str | os.PathLike)
@@ -101,7 +97,7 @@ class Gossip(Strategy):
             )
             peers = topology.n
         self._topology, self._parameters, self._wanted = topology, parameters, peers
-        self._form, self._key = form, weighted_by_key
+        self._key = weighted_by_key
         self._every, self._strict = evaluate_every, strict
         self._models: PeerModels | None = None
         self.nodes: list[int] = []
@@ -124,7 +120,7 @@ class Gossip(Strategy):
 
     def summary(self) -> None:
         """Write the settings into Flower's log."""
-        logging.getLogger("flwr").info("\t└──> %s, %s", self._topology, self._form)
+        logging.getLogger("flwr").info("\t└──> %s", self._topology)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -151,7 +147,7 @@ class Gossip(Strategy):
             models.receive(peer, extract_model_record(content, f"peer {peer}")[1])
         told = {peer: extract_metrics(content) for peer, content in answers.items()}
         weights = None if self._key is None else read_update_weights(told, self._key)
-        models.gossip(form=self._form, weights=weights)
+        models.gossip(weights=weights)
         self.trained.append(told)
         self.evaluated.append({})
         return models.mean(), _mean_metrics(told)

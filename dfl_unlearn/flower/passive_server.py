@@ -24,12 +24,7 @@ from dfl_unlearn.flower.client_calls import (
 )
 from dfl_unlearn.flower.gossip_averaging import Rows
 from dfl_unlearn.flower.in_process_grid import LocalGrid
-from dfl_unlearn.flower.peer_clients import (
-    FlowerPeers,
-    Instruction,
-    MixingStep,
-    array_bytes,
-)
+from dfl_unlearn.flower.peer_clients import FlowerPeers, Instruction, array_bytes
 from dfl_unlearn.rng import RngTree
 
 
@@ -87,7 +82,7 @@ class _ServerMessageRouter:
     def end_round(self) -> None:
         if self._asked:
             self._answers, self._asked = self._peers.answers, set()
-            self._peers.apply_updates(MixingStep.GOSSIP)
+            self._peers.end_round()
 
     def _to_instruction(self, message: Message) -> Instruction:
         about, sent, slot = message.metadata, message.content, None

@@ -1,8 +1,7 @@
 """A ClientApp at every peer: local training followed by gossip averaging.
 
 Peers execute the server's instructions and record them. Instructions contain no trained
-model, so they can be replayed without a server, on another topology or without some of
-the data.
+model, so they can be replayed without a server, and without some peers' data.
 """
 
 import copy
@@ -11,14 +10,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from typing import Literal
 
 from flwr.app import ArrayRecord, Context, RecordDict
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.available_resources import available_memory
-from dfl_unlearn.errors import AppError, DataMismatchError, InvalidArgumentError
+from dfl_unlearn.errors import AppError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower.app_loading import FlowerApp
 from dfl_unlearn.flower.client_calls import (
@@ -35,13 +33,6 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
 
 _LOG = logging.getLogger(__name__)
-_ROUND_KEYS = {
-    "server-round",
-    "server_round",
-    "current-round",
-    "current_round",
-    "round",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,28 +60,12 @@ class Instruction:
         """The kind without its action."""
         return self.kind.partition(".")[0]
 
-    def with_round(self, round: int) -> "Instruction":
-        """Return the instruction with its round number replaced."""
-        records = copy_records(self.records)
-        for record in records.config_records.values():
-            for key in _ROUND_KEYS & set(record):
-                record[key] = str(round) if isinstance(record[key], str) else round
-        group = str(round) if self.group.isdigit() else self.group
-        return replace(self, records=records, group=group)
-
     def as_evaluation(self) -> "Instruction":
         """Convert a training instruction to an evaluation instruction."""
         rename = _compat.evaluate_record_name
         records = RecordDict({rename(k): v for k, v in self.records.items()})
         slot = self.slot and rename(self.slot)
         return replace(self, kind="evaluate", records=records, slot=slot)
-
-
-class MixingStep(Enum):
-    """The step that follows local training."""
-
-    GOSSIP = "neighbours average them, which ends a round"
-    ADOPT = "each peer keeps its own"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,8 +79,6 @@ class AppRunSetup:
         secret: As in ``RngTree``.
         on_error: Whether a failure of the client ends the run.
         absent: Peers without data, at which the app is never called.
-        forget: Per peer, the indices of its forget set.
-        held: The number of samples of those peers, forget set included.
     """
 
     app: FlowerApp
@@ -114,8 +87,6 @@ class AppRunSetup:
     secret: bytes | None = field(default=None, repr=False)
     on_error: Literal["raise", "relay"]
     absent: frozenset[int] = frozenset()
-    forget: Mapping[int, Sequence[int]] = field(default_factory=dict)
-    held: Mapping[int, int] = field(default_factory=dict)
 
     def without(self, absent: Iterable[int | str]) -> "AppRunSetup":
         """Return the setup with these peers, and departed ones, marked absent."""
@@ -135,7 +106,7 @@ class FlowerPeers:
 
     Attributes:
         start: The initial model, once it is known.
-        script: All executed instructions and mixing steps, in order.
+        script: All executed instructions in order, and None where a round ends.
         trained: Training metrics per round and peer.
         evaluated: Evaluation metrics per round and peer, after the averaging.
         answers: Trained rows and metrics of the current round.
@@ -151,7 +122,7 @@ class FlowerPeers:
         """Give every peer its context; ``begin`` gives it a model."""
         self.setup, n = setup, setup.schedule.n
         self.start: ArrayRecord | None = None
-        self.script: list[Instruction | MixingStep] = []
+        self.script: list[Instruction | None] = []
         self.trained: list[dict[int, Figures]] = []
         self.evaluated: list[dict[int, Figures]] = []
         self.answers: dict[int, tuple[Rows, Figures]] = {}
@@ -164,10 +135,7 @@ class FlowerPeers:
         self._heard: Counter[tuple[str, int]] = Counter()  # messages in this round
         config = setup.app.config
         self._contexts = [
-            build_client_context(
-                i, n, run_config=config, forget=setup.forget.get(i, ())
-            )
-            for i in range(n)
+            build_client_context(i, n, run_config=config) for i in range(n)
         ]
 
     def begin(
@@ -188,31 +156,22 @@ class FlowerPeers:
     def latest_instructions(self, category: str) -> list[Instruction]:
         """Return each peer's last instruction of a category, or another peer's."""
         found: dict[int, Instruction] = {}
-        aside = False  # within an action sent to one peer between rounds
         for step in reversed(self.script):
-            if isinstance(step, MixingStep):
-                if found:
-                    break
-                aside = step is MixingStep.ADOPT and category == "train"
-            elif step.category == category and not aside:
+            if step is None and found:
+                break
+            if step is not None and step.category == category:
                 found.setdefault(step.peer, step)
         peers = range(self.setup.schedule.n if found else 0)
         return [found.get(i) or replace(found[min(found)], peer=i) for i in peers]
 
-    def replay_script(
-        self, script: Sequence[Instruction | MixingStep]
-    ) -> Iterator[Rows]:
+    def replay_script(self, script: Sequence[Instruction | None]) -> Iterator[Rows]:
         """Replay a script, yielding the rows after every round."""
-        try:
-            for step in script:
-                if isinstance(step, Instruction):
-                    self.execute_instruction(step)
-                else:
-                    self.apply_updates(step)
-                if step is MixingStep.GOSSIP:
-                    yield self.models.rows
-        finally:  # drop a partial round left by an error or Ctrl-C
-            self._drop_partial_round()
+        for step in script:
+            if step is None:
+                self.end_round()
+                yield self.models.rows
+            else:
+                self.execute_instruction(step)
 
     def execute_instruction(self, order: Instruction) -> RecordDict | None:
         """Return a peer's reply; None if it has no data or its failure is tolerated."""
@@ -224,7 +183,6 @@ class FlowerPeers:
             figures = extract_metrics(reply)
             self._warn_if_not_finite(peer, figures)
             if trains:
-                self._check_retain_count(order, figures)
                 _, arrays = extract_model_record(reply, f"peer {peer}")
                 self.answers[peer] = self.models.receive(peer, arrays), figures
                 if spare is not None:
@@ -244,14 +202,11 @@ class FlowerPeers:
             else extract_metrics(reply)
         )
 
-    def apply_updates(self, then: MixingStep) -> None:
-        """Replace the models by the trained ones, with or without gossip."""
-        self.script.append(then)
+    def end_round(self) -> None:
+        """Replace the models by the neighbours' averages of the trained ones."""
+        self.script.append(None)
         told = {peer: self.answers[peer][1] for peer in sorted(self.answers)}
         self.answers = {}
-        if then is MixingStep.ADOPT:
-            self.models.apply_without_averaging()
-            return
         pooled = self.setup.schedule.at(self.models.rounds).server
         self.models.gossip(
             weights=read_update_weights(told, EXAMPLES) if pooled else None
@@ -288,16 +243,6 @@ class FlowerPeers:
                     value,
                     validate.safe_repr(name),
                 )
-
-    def _drop_partial_round(self) -> None:
-        while self.script:
-            last = self.script[-1]
-            if isinstance(last, MixingStep) or last.category != "train":
-                break
-            self._heard[last.kind, last.peer] -= 1
-            self.script.pop()
-        self.answers = {}
-        self.models.discard_local_updates()
 
     def _reply(self, order: Instruction, context: Context) -> RecordDict | None:
         if order.peer in self.setup.absent:
@@ -344,20 +289,6 @@ class FlowerPeers:
         self.repeatable = True
         if array_bytes(first) != array_bytes(second):
             self.doubt()
-
-    def _check_retain_count(self, order: Instruction, figures: Figures) -> None:
-        if not (gone := self.setup.forget.get(order.peer)):
-            return
-        # Another action than the usual training may count other samples.
-        orders = (step for step in self.script if isinstance(step, Instruction))
-        usual = next((one for one in orders if one.category == "train"), order)
-        left = self.setup.held[order.peer] - len(gone)
-        if order.kind == usual.kind and figures.get(EXAMPLES) != left:
-            raise DataMismatchError(
-                f"app: must train on the {left} samples that peer {order.peer} holds, "
-                f"got {EXAMPLES}={figures.get(EXAMPLES)}; let it read them through "
-                "flower.kept(dataset, context)"
-            )
 
 
 def array_bytes(arrays: ArrayRecord) -> dict[str, bytes]:

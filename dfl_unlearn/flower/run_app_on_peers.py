@@ -1,6 +1,6 @@
 """Peer-to-peer training of a Flower app, and replay of it without the server."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -8,33 +8,22 @@ from typing import Any, Literal
 
 import networkx as nx
 import numpy as np
-import torch
-from flwr.app import ArrayRecord, ConfigRecord
+from flwr.app import ArrayRecord
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.roster import name_of
-from dfl_unlearn._core.validate import safe_repr
-from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import describe_loss
-from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
-from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower.app_loading import Given, load_app
-from dfl_unlearn.flower.client_calls import EXAMPLES, Figures, copy_records
-from dfl_unlearn.flower.gossip_averaging import Rows, resolve_schedule
+from dfl_unlearn.flower.client_calls import Figures
+from dfl_unlearn.flower.gossip_averaging import Rows
 from dfl_unlearn.flower.passive_server import run_server_app
-from dfl_unlearn.flower.peer_clients import (
-    AppRunSetup,
-    FlowerPeers,
-    Instruction,
-    MixingStep,
-)
-from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.flower.peer_clients import AppRunSetup, FlowerPeers
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
 
@@ -82,7 +71,7 @@ def run_app(
         on_error: With ``relay``, a peer whose client fails only relays models in that
             round.
         keep_rounds: Store the models of every round if they fit in a quarter of the
-            free memory, which saves ``leave_out`` one of its two trainings.
+            free memory, which saves ``without`` one of its two trainings.
         progress: Whether to show the progress of long runs.
         flower_log: Show Flower's log, which includes the server-side evaluation.
         run_config: Overrides of ``[tool.flwr.app.config]``, under the app's keys.
@@ -159,7 +148,7 @@ class AppNetwork:
 
     @property
     def rounds(self) -> int:
-        """T, the number of rounds so far."""
+        """T, the number of rounds."""
         return len(self.trained)
 
     @property
@@ -169,7 +158,7 @@ class AppNetwork:
 
     @cached_property
     def topology(self) -> Topology:
-        """The topology; for a schedule, its edges so far (all if disconnected)."""
+        """The topology; for a schedule, all edges that it used (all if disconnected)."""
         schedule = self.setup.schedule
         if isinstance(schedule, Topology):
             return schedule
@@ -200,84 +189,21 @@ class AppNetwork:
             found = {order.peer: self._peers.query_metrics(order) for order in orders}
         return {peer: figures for peer, figures in found.items() if figures}
 
-    def train(self, rounds: int) -> "AppNetwork":
-        """Train more rounds with the server's last instructions; return ``self``."""
-        validate.integer(rounds=rounds, at_least=0)
-        training, evaluation = map(
-            self._peers.latest_instructions, ("train", "evaluate")
-        )
-        script: list[Instruction | MixingStep] = []
-        for t in range(self.rounds + 1, self.rounds + rounds + 1):
-            script += [*(order.with_round(t) for order in training), MixingStep.GOSSIP]
-            script += [order.with_round(t) for order in evaluation]
-        vars(self).pop("topology", None)  # a schedule may add edges
-        self._replay(self._peers, script, "training", self.rounds + rounds)
-        return self
-
-    def ask(self, action: str, peer: int | str, **config: Any) -> "AppNetwork":
-        """Run the app's ``@app.train(action)`` handler on one peer's model.
-
-        Args:
-            action: Name of the action, such as ``"unlearn"``.
-            peer: The peer. Its neighbours receive the new model in the next round.
-            **config: Added to the configuration of the server's last instruction.
-
-        Returns:
-            This network.
-
-        Raises:
-            InvalidArgumentError: If the app has no such action, or the peer no data.
-        """
-        kind, number = f"train.{action}", self._require_peer_with_data(peer)
-        if not _compat.has_handler(self.setup.app.client, kind):
-            raise InvalidArgumentError(
-                f"action: must be one that the client has, got {safe_repr(action)}; "
-                f"add a function under @app.train({safe_repr(action)})"
-            )
-        order = self._peers.latest_instructions("train")[number]
-        records = copy_records(order.records)
-        name = next(iter(records.config_records), "config")
-        records.config_records.setdefault(name, ConfigRecord()).update(config)
-        script = (replace(order, kind=kind, records=records), MixingStep.ADOPT)
-        self._replay(self._peers, script, "", None)
-        return self
-
-    def again(
-        self,
-        *,
-        absent: Iterable[int | str] = (),
-        forget: Mapping[Any, Iterable[int]] | None = None,
-        topology: Any = None,
-    ) -> "AppNetwork":
+    def again(self, *, absent: Iterable[int | str] = ()) -> "AppNetwork":
         """Retrain from scratch with the same instructions and random streams.
 
-        Data excluded from this network remain excluded.
-
         Args:
-            absent: Peers that hold no data in the retraining.
-            forget: Per peer, indices into its entire dataset to exclude. The app must
-                read its data through ``flower.kept``; its ``num-examples`` is checked.
-            topology: Another topology with the same number of peers.
+            absent: Peers that hold no data in the retraining, besides those that are
+                absent from this network.
 
         Returns:
             A new network; this one is unchanged.
         """
-        validate.of_type(Mapping, why="e.g. {3: [0, 1]}", forget=forget or {})
-        setup = self.setup
-        if topology is not None:
-            schedule = resolve_schedule(topology, len(self.rows), seed=setup.seed)
-            setup = replace(setup, schedule=schedule)
-        for peer, rows in (forget or {}).items():
-            setup = self._add_to_forget_set(
-                setup, self._require_peer_with_data(peer), rows
-            )
-        other = self._peers.untrained_copy(setup.without(absent))
-        self._replay(other, self._peers.script, "retraining", self.rounds)
+        other = self._peers.untrained_copy(self.setup.without(absent))
+        with self._replaying(other, "retraining"):
+            for _ in other.replay_script(self._peers.script):
+                pass
         return AppNetwork(other, progress=self._progress)
-
-    def leave_out(self, peer: int | str) -> NDArray[np.float64]:
-        """Return a peer's leave-one-out influence per round and model, ``(T, N)``."""
-        return self.without(peer)[1].norms
 
     def without(self, peer: int | str) -> tuple["AppNetwork", InfluenceTrace]:
         """Retrain without a peer's data, and compare the models round by round.
@@ -293,12 +219,7 @@ class AppNetwork:
         other = peers.untrained_copy(self.setup.without([source]))
         twin = None if peers.past else peers.untrained_copy(self.setup)
         past = twin.replay_script(peers.script) if twin else peers.past or ()
-        label = f"training without peer {name_of(source)}" if self._progress else ""
-        with (
-            _compat.silence_flower_log(),
-            _compat.freeze_gc(),
-            _show_progress(other, label, self.rounds),
-        ):
+        with self._replaying(other, f"training without peer {name_of(source)}"):
             pairs = zip(past, other.replay_script(peers.script), strict=True)
             norms = np.array([np.linalg.norm(a - b, axis=1) for a, b in pairs], float)
         if twin and not np.array_equal(twin.models.rows, self.rows):
@@ -319,55 +240,14 @@ class AppNetwork:
         )
         return replace(trace, labels=self.topology.labels)
 
-    def as_run(
-        self,
-        module: torch.nn.Module,
-        loss: Any,
-        data: PeerData,
-        config: SimulationConfig | None = None,
-    ) -> TrainedRun:
-        """Convert to a ``TrainedRun``, for the unlearning protocols and metrics.
-
-        Args:
-            module: The module whose ``state_dict`` the app sends, by name or in order.
-            loss: As for ``FlatModel.from_module``.
-            data: The data that the app trains on.
-            config: Training settings for protocols that train; they do not use the app.
-
-        Returns:
-            A run as returned by ``TrainedRun.from_states``.
-
-        Raises:
-            InvalidArgumentError: If the module does not match the arrays.
-        """
-        model, arrays = FlatModel.from_module(module, loss), self.stacked()
-        names = list(module.state_dict())
-        if list(arrays) == [str(k) for k in range(len(names))]:
-            arrays = dict(zip(names, arrays.values(), strict=True))
-        states = torch.from_numpy(self.rows).new_empty((len(self.rows), model.size))
-        for name, view in model.named(states).items():
-            if name not in arrays or arrays[name].shape != view.shape:
-                raise InvalidArgumentError(
-                    f"module: must be the app's model, got {safe_repr(name)} of shape "
-                    f"{tuple(view.shape[1:])}, which the app does not send"
-                )
-            view.copy_(torch.from_numpy(arrays[name]))
-        return TrainedRun.from_states(self.topology, data, model, states, config)
-
-    def _replay(
-        self,
-        peers: FlowerPeers,
-        script: Sequence[Instruction | MixingStep],
-        label: str,
-        last: int | None,
-    ) -> None:
+    @contextmanager
+    def _replaying(self, peers: FlowerPeers, label: str) -> Iterator[None]:
         with (
             _compat.silence_flower_log(),
             _compat.freeze_gc(),
-            _show_progress(peers, label if self._progress else "", last),
+            _show_progress(peers, label if self._progress else "", self.rounds),
         ):
-            for _ in peers.replay_script(script):
-                pass
+            yield
 
     def _require_peer_with_data(self, peer: int | str) -> int:
         number = self.topology.member(peer)
@@ -378,33 +258,13 @@ class AppNetwork:
             )
         return number
 
-    def _add_to_forget_set(
-        self, setup: AppRunSetup, peer: int, rows: Iterable[int]
-    ) -> AppRunSetup:
-        """Return the setup with these samples added to a peer's forget set."""
-        counts = (told[peer].get(EXAMPLES) for told in self.trained if peer in told)
-        if not (held := int(setup.held.get(peer) or next(counts, 0) or 0)):
-            raise InvalidForgetSetError(
-                f"forget: peer {peer} must have reported {EXAMPLES} in training, got "
-                "none; it is needed to verify that the app excludes the samples"
-            )
-        validate.of_type(Iterable, why="e.g. {3: [0, 1]}", forget=rows)
-        gone, why = set(setup.forget.get(peer, ())), f"peer {peer} has {held} samples"
-        for row in rows:
-            validate.integer(forget=row, at_least=0, at_most=held - 1, why=why)
-            gone.add(int(row))
-        if len(gone) == held:
-            return setup.without([peer])
-        forget = {**setup.forget, peer: sorted(gone)}
-        return replace(setup, forget=forget, held={**setup.held, peer: held})
-
 
 @contextmanager
 def _show_progress(peers: FlowerPeers, label: str, last: int | None) -> Iterator[None]:
     """Show progress up to round ``last``, if known; an empty label shows nothing."""
     with (
         showing_progress(bool(label)),
-        phase(label, last, unit="rounds", done=len(peers.trained)) as work,
+        phase(label, last, unit="rounds") as work,
     ):
 
         def on_round(t: int, told: Mapping[int, Figures]) -> None:

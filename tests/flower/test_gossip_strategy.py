@@ -27,10 +27,10 @@ def test_peers_are_numbered_by_partition_and_every_start_is_a_new_one(caplog):
     assert "node id" not in caplog.text
 
 
-def test_combining_first_leaves_a_step_at_its_peer_for_a_round():
-    gossip = Gossip(load_topology("path", n=4), form="cta", evaluate_every=2)
+def test_the_peers_evaluate_only_when_it_is_due():
+    gossip = Gossip(load_topology("path", n=4), evaluate_every=2)
     started(gossip, client(), range(4), 2)
-    assert gossip.rows[:, 0] == pytest.approx(np.arange(4) + PATH_OF_FOUR[0])
+    assert gossip.rows[:, 0] == pytest.approx(PATH_OF_FOUR[1])
     assert list(map(len, gossip.evaluated)) == [0, 4]
 
 

@@ -15,8 +15,8 @@ from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
-from dfl_unlearn import AppView, PeerData, errors, load_topology
-from dfl_unlearn.flower import in_process_grid, kept, peer_clients, run_app
+from dfl_unlearn import AppView, errors, load_topology
+from dfl_unlearn.flower import in_process_grid, peer_clients, run_app
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
 from tests.support.flower_apps import (
@@ -51,7 +51,7 @@ def test_an_integer_is_a_name_if_the_nodes_are_integers():
     plain = run_app(new_app(), "path", peers=4)
     named = run_app(new_app(), nx.path_graph([1, 2, 3, 4]))
     assert named.arrays(1).to_numpy_ndarrays() == plain.arrays(0).to_numpy_ndarrays()
-    assert (named.leave_out(4) == plain.leave_out(3)).all()
+    assert (named.without(4)[1].norms == plain.without(3)[1].norms).all()
     assert (named.again(absent=[2]).rows == plain.again(absent=[1]).rows).all()
     assert AppView.of(named).source_peer == 0
     assert AppView.of(named, forget_peer=2).focused(2, None).source_peer == 1
@@ -132,7 +132,7 @@ def test_every_call_has_its_own_draws_and_the_users_generators_stay():
 def test_influence_moves_one_hop_a_round(app, keep, memory, monkeypatch):
     monkeypatch.setattr(peer_clients, "available_memory", lambda: memory)
     network = run_app(app(draws, 3), peers=6, keep_rounds=keep)
-    moved = network.leave_out(2)
+    moved = network.without(2)[1].norms
     assert ((moved > 0) == (network.topology.hops(2) <= np.c_[1:4])).all()
     never = run_app(app(draws, 3), peers=6, absent=[2])
     assert moved[-1] == pytest.approx(abs(network.rows - never.rows)[:, 0], rel=1e-12)
@@ -143,81 +143,10 @@ def test_influence_moves_one_hop_a_round(app, keep, memory, monkeypatch):
     "topology", ["path", OnePeerExponential(n=4), schedules.get("random-matching")()]
 )
 def test_a_constant_step_spreads_as_the_mixing_weights_say(topology):
-    network = run_app(new_app(rounds=1), topology, peers=4)
+    network = run_app(new_app(rounds=3), topology, peers=4)
     assert network.topology.n == 4
-    network.train(2)
     expected = network.influence(1).norms * np.c_[1:4]
-    np.testing.assert_allclose(network.leave_out(1), expected, atol=1e-12)
-
-
-@both_styles
-def test_going_on_without_the_server_is_a_longer_run(app):
-    def step(x, peer, config):
-        return draws(x, peer, config) / config["server-round"]
-
-    short, long = (run_app(app(step, rounds), peers=4) for rounds in (1, 3))
-    assert short.train(2).rows.tobytes() == long.rows.tobytes()
-    assert short.evaluated == long.evaluated
-    on_path = run_app(app(step, 3), "path", peers=4)
-    assert short.again(topology="path").rows.tobytes() == on_path.rows.tobytes()
-
-
-def test_half_a_round_leaves_no_trace():
-    stops = []
-
-    def step(x, peer, config):
-        if peer == 2 and stops:
-            raise stops.pop()
-        return draws(x, peer, config)
-
-    network, whole = (run_app(new_app(step, rounds), peers=4) for rounds in (1, 2))
-    stops.append(KeyboardInterrupt)
-    with pytest.raises(KeyboardInterrupt):
-        network.train(1)
-    assert network.train(1).rows.tobytes() == whole.rows.tobytes()
-
-
-def test_an_action_changes_one_peer_and_is_not_taken_for_training():
-    app = client()
-
-    @app.train("unlearn")
-    def unlearn(message, context):
-        return reply(message, [np.full(1, message.content["config"]["to"])])
-
-    network = run_app((app, server(1)), "path", peers=4).ask("unlearn", 1, to=-5.0)
-    assert network.rows[:, 0] == pytest.approx([1 / 3, -5, 2, 8 / 3])
-    assert network.train(1).rows.sum() == pytest.approx(6)
-    assert network.again().rows.tobytes() == network.rows.tobytes()
-    with pytest.raises(errors.InvalidArgumentError, match="got 'relearn'"):
-        network.ask("relearn", 1)
-
-
-def summing(choose):
-    app = ClientApp()
-
-    @app.train()
-    def train(message, context):
-        rows = list(choose([1.0, 2.0, 4.0], context))
-        return reply(message, [np.full(1, sum(rows))], **{"num-examples": len(rows)})
-
-    return run_app((app, server(1)), peers=3)
-
-
-def test_rows_that_were_forgotten_stay_out():
-    network = summing(kept)
-    for row, total in ((2, 17), (0, 16), (1, 14)):
-        network = network.again(forget={1: [row]})
-        assert network.rows.sum() == pytest.approx(total)
-    assert network.setup.absent == {1}
-    with pytest.raises(
-        errors.InvalidArgumentError, match="got 3; peer 0 has 3 samples"
-    ):
-        network.again(forget={0: [3]})
-
-
-def test_an_app_that_ignores_a_request_is_found():
-    with pytest.raises(errors.DataMismatchError, match=r"2 samples that peer 1.*=3"):
-        summing(lambda rows, context: rows).again(forget={1: [0]})
+    np.testing.assert_allclose(network.without(1)[1].norms, expected, atol=1e-12)
 
 
 def test_what_one_client_does_to_its_records_reaches_no_other():
@@ -278,7 +207,7 @@ def test_hidden_state_is_found_at_once_or_when_influence_is_measured(alike, capl
     calls = itertools.count()
     network = run_app(new_app(lambda x, *_: x + next(calls) // alike), peers=3)
     assert network.info["repeatable"] == (alike > 1)
-    network.leave_out(0)
+    network.without(0)
     assert not network.info["repeatable"]
     assert caplog.text.count("two different replies") == 1
 
@@ -329,19 +258,10 @@ def test_a_flower_of_another_make_is_named(monkeypatch):
 
 
 @pytest.mark.long
-def test_the_engine_takes_over_the_models_of_a_folders_app(monkeypatch):
+def test_the_replay_of_a_folders_app_gives_the_same_models(monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
     network = run_app(DIGITS, peers=4, num_server_rounds=2)
     assert network.again().rows.tobytes() == network.rows.tobytes()
-    net, data = sys.modules["digits_app.task"].Net(), PeerData.load("digits", peers=4)
-    flat = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
-    with pytest.raises(errors.InvalidArgumentError, match=r"got '1\.weight'"):
-        network.as_run(flat, "cross-entropy", data)
-    run, images = network.as_run(net, "cross-entropy", data), torch.eye(64)
-    net.load_state_dict(network.arrays(2).to_torch_state_dict())
-    torch.testing.assert_close(
-        run.model.predict(run.state.params[2], images), net(images)
-    )
 
 
 @pytest.mark.usefixtures("fresh_secrets")
