@@ -54,6 +54,7 @@ from dfl_unlearn import (
     simulate,
     zoo,
 )
+from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.evaluation.audits.epsilon_bounds import best_threshold_rule
@@ -432,17 +433,17 @@ def audit(settings: Settings, instance: Instance, *, is_control: bool) -> AuditR
         with limited_threads(1):  # a second thread slows tiny graphs down
             return audit_graph_method(settings, instance.protocol, mu, seed=seed)
     run, protocol = instance.case(seed, mu)
-    return audit_epsilon(
-        run,
-        instance.request,
-        protocol,
-        replicas=settings.replicas,
-        gamma=settings.gamma,
-        statistic="projection",
-        noise_check=False,
-        controls=not is_control,
-        progress=lambda *_: None,
-    )
+    with showing_progress(False):
+        return audit_epsilon(
+            run,
+            instance.request,
+            protocol,
+            replicas=settings.replicas,
+            gamma=settings.gamma,
+            statistic="projection",
+            noise_check=False,
+            controls=not is_control,
+        )
 
 
 def audit_graph_method(

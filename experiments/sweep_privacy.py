@@ -41,6 +41,7 @@ the curves, and ``report.html`` for the sweep ``rewinding``.
 """
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,7 @@ from settings import choose, folder_of, told_missing
 from dfl_unlearn import plot, write_report
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
+from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
 from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -137,7 +139,8 @@ def draw_curves(views: dict[str, SweepView], folder: Path) -> None:
     figure = Figure(figsize=(12, 4.2), layout="constrained")
     panels = figure.subplots(1, len(CURVES), sharey=True)
     for name, axes in zip(CURVES, panels, strict=True):
-        plot(views[name], "privacy-utility", ax=axes, title=name)
+        with suppress(MissingInputError):  # all cases were refused, or one epsilon
+            plot(views[name], "privacy-utility", ax=axes, title=name)
     folder.mkdir(exist_ok=True)
     for kind in ("png", "pdf"):
         figure.savefig(folder / f"privacy-utility.{kind}", dpi=150)

@@ -21,8 +21,7 @@ can separate differently distributed samples, such as mislabelled and clean ones
 were never trained on, so compare it with the retrained reference.
 
 The defaults for two cores are N = 16 and k = 100, so an attack that finds nothing does
-not show that nothing leaks. With L negatives, a false-positive rate below 1/L allows no
-false positive.
+not show that nothing leaks.
 """
 
 import warnings
@@ -31,7 +30,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats, Mask
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import auc
@@ -43,18 +41,10 @@ from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    MissingInputError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
-from dfl_unlearn.evaluation.mia_scores_and_divergences import (
-    lira_log_likelihood_ratio,
-    tpr_at_fpr,
-    true_class_log_odds,
-)
+from dfl_unlearn.evaluation.mia_scores_and_divergences import true_class_log_odds
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -62,6 +52,7 @@ from dfl_unlearn.simulation.training_cache.training_key import training_key
 from dfl_unlearn.unlearning.apply import unlearn
 
 SHADOWS = 16
+"""Number of shadow runs; even, because they come in pairs, and at least 6."""
 PAIRS = 100
 """Maximum number of forget samples used as targets; more are subsampled at random."""
 
@@ -91,8 +82,8 @@ class Targets:
         return len(self.batch) // 2
 
     @classmethod
-    def of(cls, view: EvaluationView, pairs: int = PAIRS) -> "Targets":
-        """Sample up to ``pairs`` pairs of targets, reproducibly per request.
+    def of(cls, view: EvaluationView) -> "Targets":
+        """Sample up to ``PAIRS`` pairs of targets, reproducibly per request.
 
         Returns:
             The targets.
@@ -101,7 +92,6 @@ class Targets:
             UnsupportedRequestError: If the forget set belongs to several peers.
             MissingInputError: If fewer than two test samples match the forget classes.
         """
-        validate.integer(at_least=2, pairs=pairs)
         if len(view.request.peers) != 1:
             raise UnsupportedRequestError(
                 "request: must have one owner for likelihood-ratio attacks, got "
@@ -116,7 +106,7 @@ class Targets:
         mine: list[int] = []
         theirs: list[int] = []
         for row in rng.permutation(len(forgotten)):
-            if len(mine) < pairs and free[inside[row]]:
+            if len(mine) < PAIRS and free[inside[row]]:
                 mine.append(int(row))
                 theirs.append(int(free[inside[row]].pop()))
         if len(mine) < 2:
@@ -161,54 +151,19 @@ class Shadows:
         used = np.arange(len(self.inside))
         if without is not None:
             used = used[used // 2 != without // 2]
-        means, stds = [], []
+        densities = []
         for side in (self.inside[used], ~self.inside[used]):
             # Every target is on each side equally often, so the shape is full.
             places = np.argsort(~side, axis=0, kind="stable")[: len(used) // 2]
             found = np.take_along_axis(self.scores[used], places[:, None], axis=0)
-            means.append(found.mean(axis=0))
             pooled = found.var(axis=0, ddof=1).mean(axis=-1, keepdims=True)
-            stds.append(np.maximum(np.sqrt(pooled), _SMALLEST))
-        return lira_log_likelihood_ratio(scores, means[0], stds[0], means[1], stds[1])
+            std = np.maximum(np.sqrt(pooled), _SMALLEST)
+            gap = scores - found.mean(axis=0)
+            densities.append(-(gap**2) / (2 * std**2) - np.log(std))
+        return np.asarray(densities[0] - densities[1])
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
-class LiraResult:
-    """Result of a likelihood-ratio attack, one value per peer's model.
-
-    Attributes:
-        auc: Area under the ROC curve, shape ``(N,)``; 0.5 means indistinguishable.
-        tpr_at_01: True-positive rate at a false-positive rate of 0.1 %.
-        tpr_at_1: True-positive rate at a false-positive rate of 1 %.
-        positives: Number of (model, member) decisions.
-        negatives: Number of (model, non-member) decisions.
-    """
-
-    auc: Floats
-    tpr_at_01: Floats
-    tpr_at_1: Floats
-    positives: int
-    negatives: int
-
-    @classmethod
-    def of(cls, members: Floats, others: Floats) -> "LiraResult":
-        """Compute the result from member and non-member statistics, ``(N, L)``."""
-        return cls(
-            auc=auc(members, others),
-            tpr_at_01=tpr_at_fpr(members, others, 0.001),
-            tpr_at_1=tpr_at_fpr(members, others, 0.01),
-            positives=members.shape[1],
-            negatives=others.shape[1],
-        )
-
-
-def attack_network(
-    view: EvaluationView,
-    *,
-    unlearned: bool,
-    shadows: int = SHADOWS,
-    pairs: int = PAIRS,
-) -> LiraResult:
+def attack_network(view: EvaluationView, *, unlearned: bool) -> Floats:
     """Attack one run's models: forget samples against test samples.
 
     Args:
@@ -216,48 +171,36 @@ def attack_network(
             shadows.
         unlearned: True for ``u-lira``, in which shadows unlearn their targets with the
             outcome's protocol; False for ``lira``.
-        shadows: Number of shadow runs; even and at least 6.
-        pairs: Maximum number of forget samples to attack.
 
     Returns:
-        The result per peer; compare it with that of the retrained reference.
+        The AUC per peer, shape ``(N,)``; compare it with the retrained reference's.
 
     Raises:
-        InvalidArgumentError: If ``shadows`` is odd.
         UnsupportedRequestError: If the task is not classification, the forget set
             belongs to several peers, or a peer holds only forget samples.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _sample_targets_train_shadows(view, unlearned, shadows, pairs)
+    targets, found = _sample_targets_train_shadows(view, unlearned)
     statistic = found.statistic(_target_scores(view.state, view.outcome.run, targets))
-    return LiraResult.of(statistic[:, : targets.pairs], statistic[:, targets.pairs :])
+    return auc(statistic[:, : targets.pairs], statistic[:, targets.pairs :])
 
 
-def attack_method(
-    view: EvaluationView,
-    *,
-    unlearned: bool = True,
-    shadows: int = SHADOWS,
-    pairs: int = PAIRS,
-) -> LiraResult:
+def attack_method(view: EvaluationView, *, unlearned: bool = True) -> Floats:
     """Attack a method: each shadow run with the others, on forget samples only.
 
     Args:
         view: Provides the configuration, request and protocol; its ``world`` is
             ignored.
         unlearned: As in ``attack_network``.
-        shadows: Number of shadow runs; even and at least 6.
-        pairs: Maximum number of forget samples to attack.
 
     Returns:
-        The result per peer; an AUC of 0.5 means indistinguishable from non-members.
+        The AUC per peer, shape ``(N,)``; 0.5 means indistinguishable from non-members.
 
     Raises:
-        InvalidArgumentError: If ``shadows`` is odd.
         UnsupportedRequestError: As for ``attack_network``.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _sample_targets_train_shadows(view, unlearned, shadows, pairs)
+    targets, found = _sample_targets_train_shadows(view, unlearned)
     members, others = [], []
     for number, (scores, held) in enumerate(
         zip(found.scores, found.inside, strict=True)
@@ -266,37 +209,28 @@ def attack_method(
         held = held[: targets.pairs]
         members.append(statistic[:, held])
         others.append(statistic[:, ~held])
-    return LiraResult.of(
-        np.concatenate(members, axis=1), np.concatenate(others, axis=1)
-    )
+    return auc(np.concatenate(members, axis=1), np.concatenate(others, axis=1))
 
 
 def _sample_targets_train_shadows(
-    view: EvaluationView, unlearned: bool, shadows: int, pairs: int
+    view: EvaluationView, unlearned: bool
 ) -> tuple[Targets, Shadows]:
-    """Validate the arguments, sample the targets and train the shadows."""
+    """Check the task, sample the targets and train the shadows."""
     view.check_task("u-lira" if unlearned else "lira", classes=True, one_label=True)
-    validate.integer(at_least=6, shadows=shadows)
-    if shadows % 2:
-        raise InvalidArgumentError(
-            f"shadows: must be even, got {shadows}; they come in pairs"
-        )
-    targets = Targets.of(view, pairs)
+    targets = Targets.of(view)
     before = view.at("before")  # all worlds share shadows on the original inputs
-    found = shadow_scores(
-        before, Targets.of(before, pairs), unlearned=unlearned, shadows=shadows
-    )
+    found = shadow_scores(before, Targets.of(before), unlearned=unlearned)
     if view.peer is not None:
         found = replace(found, scores=found.scores[:, [view.peer]])
     return targets, found
 
 
 def shadow_scores(
-    view: EvaluationView, targets: Targets, *, unlearned: bool, shadows: int = SHADOWS
+    view: EvaluationView, targets: Targets, *, unlearned: bool
 ) -> Shadows:
     """Train or look up the shadow runs; the arguments are as in ``attack_network``."""
     view.request.require_samples()
-    inside = _shadow_membership(view, targets, shadows)
+    inside = _shadow_membership(view, targets)
 
     def compute() -> torch.Tensor:
         scores = [
@@ -305,15 +239,15 @@ def shadow_scores(
         ]
         return torch.from_numpy(np.stack(scores))
 
-    key = ("shadows", unlearned, shadows, targets.pairs)
+    key = ("shadows", unlearned, SHADOWS, targets.pairs)
     scores = view.cache.get(key, compute, common=not unlearned)
     return Shadows(scores=scores.numpy(), inside=inside)
 
 
-def _shadow_membership(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
+def _shadow_membership(view: EvaluationView, targets: Targets) -> Mask:
     """Return each shadow's membership mask; pairs hold complementary halves."""
     count, halves = len(targets.batch), []
-    for number in range(shadows // 2):
+    for number in range(SHADOWS // 2):
         rng = view.outcome.run.rng.numpy(
             "attack",
             who="shadow",

@@ -4,9 +4,8 @@ Everything is float64 NumPy. Logarithms are natural, and their arguments are flo
 ``FLOOR`` so that one confident prediction cannot make a mean infinite. A higher score
 always means more likely a member.
 
-Song and Mittal (2021), Systematic evaluation of privacy risks of machine learning
-models (modified entropy); Carlini et al. (2022) [partial], Membership inference attacks
-from first principles (logit score and likelihood ratio).
+Carlini et al. (2022) [partial], Membership inference attacks from first principles
+(logit score and likelihood ratio).
 """
 
 import numpy as np
@@ -15,15 +14,12 @@ from numpy.typing import ArrayLike
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats
 from dfl_unlearn._core.stats import auc
-from dfl_unlearn.errors import InvalidArgumentError
 
 __all__ = [
     "auc",
     "entropy",
     "jensen_shannon",
     "kullback_leibler",
-    "lira_log_likelihood_ratio",
-    "modified_entropy",
     "softmax",
     "tpr_at_fpr",
     "true_class_log_odds",
@@ -46,22 +42,6 @@ def entropy(probabilities: ArrayLike) -> Floats:
     return np.asarray(-(p * _floored_log(p)).sum(axis=-1))
 
 
-def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
-    """Return ``-(1 - p_y) ln p_y - sum_{j != y} p_j ln(1 - p_j)``, in nats.
-
-    Zero if the model is certain of the label, large if it is certain of another class.
-
-    Returns:
-        Shape ``(..., B)``, for probabilities ``(..., B, C)`` and classes y ``(B,)``.
-    """
-    p = np.asarray(probabilities, dtype=np.float64)
-    true = _gather_true_class(p, labels)
-    every = -(p * _floored_log(1 - p)).sum(axis=-1)
-    return np.asarray(
-        every + true * _floored_log(1 - true) - (1 - true) * _floored_log(true)
-    )
-
-
 def true_class_log_odds(logits: ArrayLike, labels: ArrayLike) -> Floats:
     """Return ``ln(p_y / (1 - p_y))`` from logits or log-probabilities, with no floor.
 
@@ -74,41 +54,6 @@ def true_class_log_odds(logits: ArrayLike, labels: ArrayLike) -> Floats:
     top = others.max(axis=-1)
     rest = np.log(np.exp(others - top[..., None]).sum(axis=-1)) + top
     return np.asarray(_gather_true_class(z, y) - rest)
-
-
-def lira_log_likelihood_ratio(
-    scores: ArrayLike,
-    mean_in: ArrayLike,
-    std_in: ArrayLike,
-    mean_out: ArrayLike,
-    std_out: ArrayLike,
-) -> Floats:
-    """Return the LiRA log-likelihood ratio of member against non-member.
-
-    Args:
-        scores: Scores of a model on its examples.
-        mean_in: Mean score of models trained with the sample. All arguments broadcast.
-        std_in: Their standard deviation, > 0.
-        mean_out: Mean score of models trained without it.
-        std_out: Their standard deviation, > 0.
-
-    Returns:
-        Log-likelihood ratio of two normal distributions, shape of the scores.
-
-    Raises:
-        InvalidArgumentError: If a standard deviation is not positive.
-    """
-    s = np.asarray(scores, dtype=np.float64)
-    terms = []
-    for name, mean, std in (("in", mean_in, std_in), ("out", mean_out, std_out)):
-        width = np.asarray(std, dtype=np.float64)
-        if not (width > 0).all():
-            raise InvalidArgumentError(
-                f"std_{name}: must be > 0, got {float(width.min())}; pool the "
-                "variance over examples, or train more models"
-            )
-        terms.append(-((s - np.asarray(mean)) ** 2) / (2 * width**2) - np.log(width))
-    return np.asarray(terms[0] - terms[1])
 
 
 def tpr_at_fpr(members: ArrayLike, nonmembers: ArrayLike, fpr: float) -> Floats:

@@ -158,7 +158,7 @@ class AppNetwork:
 
     @cached_property
     def topology(self) -> Topology:
-        """The topology; for a schedule, all edges that it used (all if disconnected)."""
+        """The topology; for a schedule, the edges it used (all if disconnected)."""
         schedule = self.setup.schedule
         if isinstance(schedule, Topology):
             return schedule

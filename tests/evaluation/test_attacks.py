@@ -7,14 +7,11 @@ from hypothesis import strategies as st
 from oracles import attacks as oracle
 from scipy.stats import norm
 
-from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     auc,
     entropy,
     jensen_shannon,
     kullback_leibler,
-    lira_log_likelihood_ratio,
-    modified_entropy,
     softmax,
     tpr_at_fpr,
     true_class_log_odds,
@@ -33,11 +30,6 @@ def test_entropy_has_the_known_digits():
     )
 
 
-def test_modified_entropy_has_the_known_digits():
-    expected = [0.1621672450, 3.3704129652, 1.0027182643]
-    np.testing.assert_allclose(modified_entropy(P, LABELS), expected, atol=5e-11)
-
-
 def test_logit_scores_have_the_known_digits():
     expected = [0.8472978604, -2.1972245773, -0.6931471806]
     np.testing.assert_allclose(
@@ -51,12 +43,6 @@ def test_divergences_have_the_known_digits():
     assert 1 - jensen_shannon(P, Q).mean() == pytest.approx(0.9798596576, abs=5e-11)
     distance = np.linalg.norm(P - Q, axis=1).mean()
     assert distance == pytest.approx(0.2313406979, abs=5e-11)
-
-
-def test_likelihood_ratios_have_the_known_digits():
-    found = lira_log_likelihood_ratio([-1, 0, 1, 3], 2, 1, 0, 1.5)
-    expected = [-3.8723126697, -1.5945348919, 0.1276873303, 1.9054651081]
-    np.testing.assert_allclose(found, expected, atol=5e-11)
 
 
 def test_an_area_has_the_known_digits_and_counts_ties_half():
@@ -102,7 +88,6 @@ def test_scores_equal_the_loop_over_rows_and_classes(seed):
     rows = range(6)
     for found, expected in [
         (entropy(p), [oracle.entropy(p[i]) for i in rows]),
-        (modified_entropy(p, y), [oracle.modified_entropy(p[i], y[i]) for i in rows]),
         (true_class_log_odds(z, y), [oracle.logit_score(p[i], y[i]) for i in rows]),
         (kullback_leibler(p, q), [oracle.kl(p[i], q[i]) for i in rows]),
         (jensen_shannon(p, q), [oracle.js(p[i], q[i]) for i in rows]),
@@ -110,19 +95,8 @@ def test_scores_equal_the_loop_over_rows_and_classes(seed):
         np.testing.assert_allclose(found, expected, rtol=1e-9)
 
 
-def test_a_statistic_is_the_difference_of_two_log_densities():
-    x = np.array([-2.0, 0.3, 5.0])
-    expected = [oracle.log_normal(v, 1, 0.5) - oracle.log_normal(v, -1, 2) for v in x]
-    np.testing.assert_allclose(
-        lira_log_likelihood_ratio(x, 1, 0.5, -1, 2), expected, rtol=1e-12
-    )
-
-
 def test_sure_predictions_give_finite_scores():
     sure = np.array([[1.0, 0.0, 0.0], [1.0, 0.0, 0.0]])
-    found = modified_entropy(sure, [0, 1])
-    assert found[0] == 0
-    assert found[1] == pytest.approx(-2 * math.log(1e-20))
     np.testing.assert_allclose(jensen_shannon(sure, sure[:, ::-1]), math.log(2))
     z = np.array([[800.0, 0.0, 0.0]])
     assert true_class_log_odds(z, [0]) == pytest.approx(800 - math.log(2))
@@ -131,12 +105,5 @@ def test_sure_predictions_give_finite_scores():
 def test_leading_axes_are_kept():
     z = np.random.default_rng(0).normal(size=(5, 6, 4))
     y = np.arange(6) % 4
-    for score in (modified_entropy, true_class_log_odds):
-        whole = score(softmax(z) if score is modified_entropy else z, y)
-        each = [score(softmax(x) if score is modified_entropy else x, y) for x in z]
-        np.testing.assert_array_equal(whole, np.stack(each))
-
-
-def test_a_model_without_spread_is_refused():
-    with pytest.raises(InvalidArgumentError, match=r"std_out.*> 0, got 0"):
-        lira_log_likelihood_ratio([0.0], 0, 1, 0, 0)
+    each = [true_class_log_odds(x, y) for x in z]
+    np.testing.assert_array_equal(true_class_log_odds(z, y), np.stack(each))

@@ -105,9 +105,7 @@ def test_probabilities_give_the_metrics_of_their_logits(data):
 def test_protocols_share_their_shadow_runs_without_changing_a_value(run, monkeypatch):
     protocols = [dfl.NoisyFineTune(rounds=rounds) for rounds in (1, 2)]
     alone = [
-        lira.attack_method(
-            dfl.EvaluationView.of(dfl.unlearn(run, REQUEST, one))
-        ).auc.mean()
+        lira.attack_method(dfl.EvaluationView.of(dfl.unlearn(run, REQUEST, one))).mean()
         for one in protocols
     ]
     trainings = []

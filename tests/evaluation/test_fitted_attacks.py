@@ -13,11 +13,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import classifier_attacks, metrics
-from dfl_unlearn.evaluation.mia_scores_and_divergences import (
-    entropy,
-    modified_entropy,
-    softmax,
-)
+from dfl_unlearn.evaluation.mia_scores_and_divergences import entropy, softmax
 from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
 
 
@@ -72,27 +68,11 @@ def test_the_entropy_attack_is_a_balanced_logistic_regression(world):
         assert share == member_fraction(kept, tests, gone)
 
 
-@pytest.mark.parametrize(
-    ("key", "feature"),
-    [
-        ("confidence", lambda p, y: p[np.arange(len(y)), y]),
-        ("correctness", lambda p, y: 1.0 * (p.argmax(1) == y)),
-        ("entropy", lambda p, y: entropy(p)),
-        ("modified-entropy", modified_entropy),
-        ("probability", lambda p, y: p),
-    ],
-)
-def test_the_support_vector_attack_sees_its_key_only(key, feature):
+def test_the_support_vector_attack_sees_the_confidence_only():
     view = random_view()
-    shares = classifier_attacks.svm_nonmember_fraction(view, key).tolist()
-    for peer, share in enumerate(shares):
-        kept, tests, gone = (
-            np.reshape(
-                feature(*seen(view, peer, view.rows(name))),
-                (-1, 3 ** (key == "probability")),
-            )
-            for name in ("retain", "test", "forget")
-        )
+    for peer, share in enumerate(classifier_attacks.mia_confidence(view).tolist()):
+        sets = (seen(view, peer, view.rows(x)) for x in ("retain", "test", "forget"))
+        kept, tests, gone = (p[np.arange(len(y)), y][:, None] for p, y in sets)
         index = np.arange(40) * len(kept) // 40  # as many as test rows, evenly spaced
         members = kept[index]
         fitted = SVC(C=3, gamma="auto", kernel="rbf").fit(
@@ -138,19 +118,18 @@ def test_an_update_tells_the_rows_that_it_changed():
     assert value("mia-update", outcome, "reference").tolist() == [0.5]
 
 
-def test_more_repetitions_use_other_folds_and_draws():
+def test_more_repetitions_use_other_folds_and_draws(monkeypatch):
     view = random_view()
     rows = matched_nonmembers(view)
     inside, outside = (
         view.losses(batch).numpy()[0][:, None] for batch in (rows.members, rows.others)
     )
 
-    def area(**numbers):
-        return classifier_attacks.logistic_attack_auc(rows, inside, outside, **numbers)
+    def area(repeats):
+        monkeypatch.setattr(classifier_attacks, "REPEATS", repeats)
+        return classifier_attacks.logistic_attack_auc(rows, inside, outside)
 
-    first = area(repeats=1, undersamplings=1)
-    assert area(repeats=1, undersamplings=1) == first
-    assert area(repeats=2, undersamplings=1) != first
+    assert area(1) == area(1) != area(2)
 
 
 def test_one_feature_has_the_direction_of_its_fit():

@@ -13,7 +13,6 @@ from dfl_unlearn.experiment import read_experiment, run_experiment
 def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path):
     monkeypatch.setattr(subsampled_test_set, "MOST", 300)
     monkeypatch.setattr(subsampled_test_set, "LEAST_ROWS", 10)
-    monkeypatch.setattr(evaluate_outcome, "_QUIET_SECONDS", 0.0)
     experiment = read_experiment(
         {
             "topology": {"use": "ring", "n": 6},
@@ -30,8 +29,6 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     part = f"measured on 50 of {len(run.data.test)} test samples"
     assert part in lines[1]
     assert part in str(run)
-    evaluate_outcome.evaluate(outcome, "test-accuracy", tell=lines.append)
-    assert lines[-1] == "measuring retrain: test-accuracy, 1 of 1"
 
     seen = evaluate_outcome.EvaluationView.of(outcome)
     looped = [run.model.sample_losses(row, run.data.test) for row in seen.after.params]

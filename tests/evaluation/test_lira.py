@@ -8,7 +8,7 @@ from oracles.attacks import log_normal
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation import lira
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.lira import Shadows, Targets, attack_method, attack_network
@@ -60,8 +60,9 @@ def test_targets_are_forgotten_rows_and_test_rows_of_their_classes(view):
     assert labels[:k].equal(labels[k:])
 
 
+@pytest.mark.usefixtures("few_shadows")
 def test_every_shadow_has_as_much_data_as_the_run_and_forgets_its_targets(view, made):
-    attack_method(view, shadows=6)
+    attack_method(view)
     targets = Targets.of(view)
     everything = rows_of(targets.batch) | rows_of(targets.others)
     kept = rows_of(view.rows("retain"))
@@ -85,18 +86,20 @@ def test_every_shadow_has_as_much_data_as_the_run_and_forgets_its_targets(view, 
         assert halves[0] | halves[1] == rows_of(targets.batch)
 
 
+@pytest.mark.usefixtures("few_shadows")
 def test_shadows_have_seeds_of_their_own_and_come_again(view, made):
-    attack_method(view, shadows=6)
+    attack_method(view)
     assert len({shadow.config.seed for shadow, _ in made}) == 6
     other = EvaluationView.of(random_outcome())
-    attack_method(other, shadows=6)
+    attack_method(other)
     assert [a.digest for a, _ in made[:6]] == [b.digest for b, _ in made[6:]]
 
 
+@pytest.mark.usefixtures("few_shadows")
 def test_all_worlds_share_their_shadows(view, made):
     for world in ("before", "after", "reference"):
-        attack_network(view.at(world), unlearned=True, shadows=6)
-    attack_method(view, shadows=6)
+        attack_network(view.at(world), unlearned=True)
+    attack_method(view)
     assert len(made) == 6
 
 
@@ -127,23 +130,18 @@ def test_statistics_equal_the_loop_over_targets():
                 assert found[i, x] == pytest.approx(dense[0] - dense[1], rel=1e-10)
 
 
+@pytest.mark.usefixtures("few_shadows")
 def test_a_whole_peer_is_attacked_as_a_whole_peer(made):
     outcome = random_outcome()
     request = ForgetRequest.whole_peer(1, request_id="r0").resolve(outcome.run.data)
     outcome.request, outcome.protocol = request, AtPeer(method=Original())
-    attack_method(EvaluationView.of(outcome), shadows=6)
+    attack_method(EvaluationView.of(outcome))
     assert {request.kind for _, request in made} == {"peer"}
 
 
 def test_rows_of_several_owners_are_refused():
     with pytest.raises(UnsupportedRequestError, match=r"one owner.*got 3"):
         attack_method(EvaluationView.of(class_outcome()))
-
-
-@pytest.mark.parametrize(("shadows", "match"), [(7, "even, got 7"), (4, ">= 6, got 4")])
-def test_shadows_come_in_enough_pairs(view, shadows, match):
-    with pytest.raises(InvalidArgumentError, match=match):
-        attack_method(view, shadows=shadows)
 
 
 def memorized():
@@ -169,13 +167,10 @@ def test_exact_retraining_is_not_told_and_doing_nothing_is():
     # standard error of the area is 0.023, and 0.07 is three of them.
     run, request = memorized()
     exact = attack_method(EvaluationView.of(unlearn(run, request, "retrain")))
-    assert abs(exact.auc[0] - 0.5) < 0.07
-    assert exact.tpr_at_1[0] < 0.05
+    assert abs(exact[0] - 0.5) < 0.07
     nothing = AtPeer(method=Original())
     found = attack_method(EvaluationView.of(unlearn(run, request, nothing)))
-    assert (found.positives, found.negatives) == (320, 320)
-    assert found.auc[0] > 0.8
-    assert found.tpr_at_1[0] > 0.1
+    assert found[0] > 0.8
 
 
 @pytest.mark.slow
@@ -184,7 +179,7 @@ def test_a_network_that_did_nothing_is_told_from_a_retrained_one():
     nothing = AtPeer(method=Original())
     view = EvaluationView.of(unlearn(run, request, nothing, reference=True))
     after, reference = (
-        attack_network(view.at(world), unlearned=True).auc[0]
+        attack_network(view.at(world), unlearned=True)[0]
         for world in ("after", "reference")
     )
     assert after > 0.75

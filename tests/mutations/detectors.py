@@ -9,6 +9,7 @@ from unittest import mock
 
 import numpy as np
 import torch
+from noise_audit import degrees_of_freedom, measured_std
 from scipy import stats
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
@@ -16,12 +17,7 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     best_threshold_rule,
     epsilon_lower_bound,
 )
-from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
-    ENOUGH,
-    TOLERANCE,
-    degrees_of_freedom,
-    measured_std,
-)
+from dfl_unlearn.evaluation.audits.result import ENOUGH, TOLERANCE
 from dfl_unlearn.rng import RngTree
 
 GAMMA = 1e-3

@@ -7,14 +7,6 @@ def entropy(p):
     return -sum(x * math.log(x) for x in p if x > 0)
 
 
-def modified_entropy(p, label):
-    total = -(1 - p[label]) * math.log(p[label])
-    for c, x in enumerate(p):
-        if c != label:
-            total -= x * math.log(1 - x)
-    return total
-
-
 def logit_score(p, label):
     return math.log(p[label]) - math.log(1 - p[label])
 

@@ -11,21 +11,15 @@ from dataclasses import replace
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.run_device import on_run_device
-from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
-    ENOUGH,
-    TOLERANCE,
-    _validated_samples,
-    degrees_of_freedom,
-    measured_std,
-)
+from dfl_unlearn.errors import InvalidArgumentError, NumericalError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     AuditSetting,
@@ -33,14 +27,11 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.references.replica_runner import (
-    Progress,
-    audit_progress,
     map_replicas,
-    no_progress,
     replica_rng_trees,
     resolve_with_id,
 )
-from dfl_unlearn.evaluation.audits.result import AuditResult
+from dfl_unlearn.evaluation.audits.result import ENOUGH, TOLERANCE, AuditResult
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import versions
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -56,7 +47,6 @@ def audit_noise_std(
     *,
     replicas: int | None = None,
     gamma: float = 1e-3,
-    progress: Progress | None = None,
 ) -> AuditResult:
     """Measure the noise that a protocol adds and the shift that it leaves.
 
@@ -67,7 +57,6 @@ def audit_noise_std(
         replicas: Number of releases; None draws enough for a 3 % tolerance (6,100
             values per noise source, more if there are many sources).
         gamma: Probability that independent noise is reported as dependent.
-        progress: Callback that receives the progress; None shows it.
 
     Returns:
         A result with test ``noise``. It holds the standard deviation of the noise
@@ -81,7 +70,7 @@ def audit_noise_std(
     with (
         limited_threads(run.config.threads),
         on_run_device(run.config),
-        audit_progress(progress) as told,
+        phase("auditing"),
     ):
         worlds = build_audit_experiment(setting, protocol)
         target, claim = worlds.target.rows, worlds.claim
@@ -93,11 +82,11 @@ def audit_noise_std(
             validate.integer(at_least=2, replicas=replicas)
             count = replicas
         trees = replica_rng_trees(run, "noise", count)
-        first, second = release_for_two_requests(worlds, protocol, trees, told)
+        first, second = release_for_two_requests(worlds, protocol, trees)
         trained = replica_rng_trees(run, "unlearned", min(_TRAINED, count))
         params = worlds.trained(trained)
         still = [ZeroNoiseTree(tree.seed) for tree in trained]
-        rows = map_replicas("shift", worlds.models_at_release, params, still, told)
+        rows = map_replicas("shift", worlds.models_at_release, params, still)
     samples = first[:, : worlds.sources].numpy()
     stds = np.atleast_1d(measured_std(samples))
     claimed = claim.noise_std or 0.0
@@ -130,7 +119,6 @@ def release_for_two_requests(
     worlds: AuditExperiment,
     protocol: UnlearningProtocol,
     trees: Sequence[RngTree],
-    progress: Progress = no_progress,
 ) -> tuple[Tensor, Tensor]:
     """Release the exact target for two requests with the same random streams.
 
@@ -142,7 +130,7 @@ def release_for_two_requests(
     again = build_audit_experiment(replace(worlds.setting, request=other), protocol)
     starts = target.expand(len(trees), *target.shape)
     found = [
-        (map_replicas(stage, one.models_at_release, starts, trees, progress) - target)
+        (map_replicas(stage, one.models_at_release, starts, trees) - target)
         / worlds.scales[:, None]
         for stage, one in (("first release", worlds), ("second release", again))
     ]
@@ -226,3 +214,41 @@ def chance_correlation_threshold(numbers: int, sources: int, gamma: float) -> fl
     validate.number(above=0, below=1, gamma=gamma)
     pairs = sources * (sources - 1) / 2
     return math.tanh(-float(ndtri(gamma / (2 * pairs))) / math.sqrt(numbers - 2))
+
+
+def measured_std(samples: ArrayLike) -> NDArray[np.float64]:
+    """Return the standard deviation over replicas, pooled over coordinates.
+
+    Args:
+        samples: One release per replica and source, shape ``(n, ..., p)``, n at least
+            2; a source is e.g. a peer. Each coordinate varies around its own mean.
+
+    Returns:
+        Square root of the mean unbiased variance, shape ``(...,)``.
+    """
+    values = _validated_samples(samples)
+    return np.asarray(np.sqrt(values.var(axis=0, ddof=1).mean(axis=-1)))
+
+
+def degrees_of_freedom(samples: ArrayLike) -> int:
+    """Return the degrees of freedom of one measured standard deviation.
+
+    For shape ``(n, ..., p)`` this is ``(n - 1) * p``: each coordinate's mean costs one.
+    """
+    values = _validated_samples(samples)
+    return int((len(values) - 1) * values.shape[-1])
+
+
+def _validated_samples(given: ArrayLike) -> NDArray[np.float64]:
+    values = np.asarray(given, dtype=np.float64)
+    if values.ndim < 2 or len(values) < 2 or not values.size:
+        raise InvalidArgumentError(
+            "samples: must be at least two replicas of at least one number, got shape "
+            f"{values.shape}"
+        )
+    if not np.isfinite(values).all():
+        raise NumericalError(
+            f"samples: must be finite, got {int((~np.isfinite(values)).sum())} numbers "
+            "that are not"
+        )
+    return values

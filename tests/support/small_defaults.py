@@ -17,11 +17,10 @@ def short_walks(monkeypatch):
 
 @pytest.fixture
 def few_shadows(monkeypatch):
-    """Likelihood-ratio attacks train the fewest shadow runs that they accept."""
+    """Likelihood-ratio attacks train the fewest shadow runs that work."""
     from dfl_unlearn.evaluation import lira
 
-    for attack in (lira.attack_network, lira.attack_method):
-        monkeypatch.setitem(attack.__kwdefaults__, "shadows", 6)
+    monkeypatch.setattr(lira, "SHADOWS", 6)
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 import torch
 from networks import (
@@ -161,16 +160,6 @@ def test_a_replica_that_diverges_is_named():
     wild = replace(config, local=LocalSteps(learning_rate=1e30), rounds=9)
     with pytest.raises(NumericalError, match="replica 0 became non-finite by round 9"):
         retrain_replicas_from_scratch(run.replaced(config=wild), trees(2))
-
-
-def test_progress_counts_every_replica():
-    data = blobs(SIZES)
-    model = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.05)
-    run = simulate(load_topology("ring", n=8), data, model, CASES["atc"])
-    seen = []
-    retrain_replicas_from_scratch(run, trees(5), block=2, progress=seen.append)
-    assert seen == [2, 2, 1]
-    assert np.sum(seen) == 5
 
 
 @needs_a_compiler

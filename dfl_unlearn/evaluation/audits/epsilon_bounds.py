@@ -16,8 +16,6 @@ References:
     (error rates of a distinguisher).
     Clopper and Pearson (1934), The use of confidence or fiducial limits illustrated in
     the case of the binomial.
-    Steinke, Nasr and Jagielski (2023), Privacy auditing with one (1) training run,
-    the bound for delta above 0.
 """
 
 import math
@@ -34,7 +32,6 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 
-_WIDTH = 1e-10
 _SLACK = 1e-12  # exceeds the error of quantiles and logarithms: bounds round down
 
 
@@ -202,80 +199,6 @@ def best_threshold_rule(
     return Threshold(value=_midpoint_after(steps, step), above=direction == 0)
 
 
-def one_run_p_value(
-    canaries: int, guesses: int, correct: int, epsilon: float, delta: float
-) -> float:
-    r"""Return an upper bound on the p-value of the guesses under the guarantee.
-
-    With :math:`f(v) = P[\mathrm{Bin}(r, e^{\varepsilon}/(1+e^{\varepsilon})) \ge v]` it
-    is :math:`f(v) + 2 m \delta \max_{1\le i\le v} (f(v-i)-f(v))/i`, at most 1: delta
-    is paid for all m canaries, also those that nobody guessed.
-
-    Args:
-        canaries: Number m of samples, each included independently with probability 1/2.
-        guesses: Number r of canaries guessed, 1 .. canaries.
-        correct: Number v of correct guesses, 0 .. guesses.
-        epsilon: Epsilon for the inclusion of one sample, at least 0.
-        delta: In [0, 1).
-
-    Returns:
-        In [0, 1].
-
-    Example:
-        >>> round(one_run_p_value(1000, 200, 150, 1.0, 0.0), 9)
-        0.30318773
-    """
-    _check_guesses(canaries, guesses, correct)
-    validate.number(error=InvalidPrivacyParameterError, at_least=0, epsilon=epsilon)
-    _check_delta(delta)
-    tails = _binomial_tails(guesses, correct, epsilon)
-    value = float(tails[-1])
-    if delta > 0 and correct > 0:
-        steps = np.arange(1, correct + 1)
-        value += 2 * canaries * delta * float(((tails[-2::-1] - value) / steps).max())
-    return min(1.0, value)
-
-
-def one_run_epsilon(
-    canaries: int, guesses: int, correct: int, delta: float, gamma: float
-) -> float:
-    """Return the one-run lower bound on epsilon for the inclusion of one sample.
-
-    A certificate for an entire forget set implies ``per_sample_guarantee`` for one
-    sample: compare with that pair, at its delta.
-
-    Args:
-        canaries: Number m of samples, each included independently with probability 1/2.
-        guesses: Number of canaries guessed, 1 .. canaries.
-        correct: Number of correct guesses, 0 .. guesses.
-        delta: In [0, 1).
-        gamma: Probability in (0, 1) that the bound exceeds the true epsilon.
-
-    Returns:
-        At least 0: every smaller epsilon has a p-value of at most ``gamma``, to
-        within 1e-10.
-
-    Example:
-        >>> round(one_run_epsilon(1000, 100, 100, 1e-5, 0.05), 8)
-        3.46537635
-    """
-    _check_guesses(canaries, guesses, correct)
-    _check_delta_and_gamma(delta, gamma)
-
-    def rejected(epsilon: float) -> bool:
-        return one_run_p_value(canaries, guesses, correct, epsilon, delta) <= gamma
-
-    if not rejected(0.0):
-        return 0.0
-    low, high = 0.0, 1.0
-    while rejected(high):
-        low, high = high, 2 * high
-    while high - low > _WIDTH:
-        middle = (low + high) / 2
-        low, high = (middle, high) if rejected(middle) else (low, middle)
-    return low
-
-
 def per_sample_guarantee(epsilon: float, delta: float) -> tuple[float, float]:
     r"""Return the per-sample guarantee implied by a guarantee for a forget set.
 
@@ -320,16 +243,6 @@ def _mu_from_error_rates(
     return np.asarray(np.maximum(-ndtri(wrong) - ndtri(missed) - _SLACK, 0.0))
 
 
-def _binomial_tails(guesses: int, correct: int, epsilon: float) -> NDArray[np.float64]:
-    """Return P[at least i correct guesses] for i = 0 .. correct."""
-    from scipy.special import betainc
-
-    right = 1 / (1 + math.exp(-epsilon))
-    counts = np.arange(1, correct + 1)
-    tails = betainc(counts, guesses - counts + 1, right)
-    return np.append(1.0, np.asarray(tails, dtype=np.float64))
-
-
 def _midpoint_after(steps: NDArray[np.float64], index: int) -> float:
     """Return a number in ``[steps[index], steps[index + 1])``."""
     low = float(steps[index])
@@ -361,12 +274,6 @@ def _validated_scores(
             )
         found.append(scores)
     return found[0], found[1]
-
-
-def _check_guesses(canaries: int, guesses: int, correct: int) -> None:
-    validate.integer(at_least=1, canaries=canaries)
-    validate.integer(at_least=1, at_most=canaries, guesses=guesses)
-    validate.integer(at_least=0, at_most=guesses, correct=correct)
 
 
 def _check_delta_and_gamma(delta: float, gamma: float) -> None:

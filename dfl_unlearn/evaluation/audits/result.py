@@ -24,14 +24,19 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     epsilon_lower_bound,
     max_auditable_epsilon,
     mu_lower_bound,
-    one_run_epsilon,
     per_sample_guarantee,
 )
-from dfl_unlearn.evaluation.audits.noise_statistical_tests import ENOUGH, TOLERANCE
 
 AuditTest = Literal["many-run", "one-run", "noise"]
 Verdict = Literal["consistent", "refuted", "powerless", "invalid"]
 
+TOLERANCE = 0.03
+"""Largest relative difference between measured and claimed noise std."""
+ENOUGH = 6100
+"""Sample size at which correct noise passes ``TOLERANCE`` with probability 99.9 %.
+
+The sample standard deviation of k normal values has the relative error 1 / sqrt(2 k).
+"""
 _BOUNDS = ("epsilon_lower", "ceiling", "mu_lower", "mu_ceiling")
 
 
@@ -120,7 +125,7 @@ class AuditResult:
         request_id: Id of the forget request.
         test: ``many-run`` distinguishes unlearned from reference replicas; ``one-run``
             guesses the inclusion of canaries in one run; ``noise`` only measures the
-            noise.
+            noise. A ``one-run`` audit is only read from a file, with its bounds.
         statistic: Name of the score.
         replicas: Numbers of reference and of unlearned replicas.
         evaluated: Numbers of those on which errors were counted; the others selected
@@ -194,6 +199,10 @@ class AuditResult:
         validate.number(above=0, below=1, gamma=self.gamma)
         validate.integer(at_least=1, comparisons=self.comparisons)
         validate.integer(at_least=0, noise_samples=self.noise_samples)
+        validate.integer(at_least=0, canaries=self.canaries, correct=self.correct)
+        validate.integer(
+            at_least=self.correct, at_most=self.canaries, guesses=self.guesses
+        )
         validate.number(at_least=0, shift_slack=self.shift_slack)
         if len(self.replicas) != 2 or len(self.evaluated) != 2:
             raise InvalidArgumentError(
@@ -223,15 +232,6 @@ class AuditResult:
         if self.test == "one-run":
             return per_sample_guarantee(self.claim.epsilon, self.claim.delta)
         return self.claim.epsilon, self.claim.delta
-
-    @property
-    def negative_control(self) -> "AuditResult | None":
-        """The control that was detected least clearly, or None if none was run."""
-        return min(
-            self.negative_controls,
-            key=lambda audit: audit._comparison().lower,
-            default=None,
-        )
 
     @property
     def noise_holds(self) -> bool | None:
@@ -339,16 +339,7 @@ class AuditResult:
                 mu_lower_bound(wrong, n0, missed, n1, gamma),
                 mu_lower_bound(0, n0, 0, n1, gamma),
             )
-        delta = self.tested[1]
-        if self.test == "noise" or delta >= 1:
-            return 0.0, 0.0, 0.0, 0.0
-        m, r = self.canaries, self.guesses
-        return (
-            one_run_epsilon(m, r, self.correct, delta, gamma),
-            one_run_epsilon(m, r, r, delta, gamma),
-            0.0,
-            0.0,
-        )
+        return 0.0, 0.0, 0.0, 0.0
 
     def _to_dict(self) -> dict[str, Any]:
         record: dict[str, Any] = {
@@ -490,6 +481,10 @@ def _result_from_dict(record: dict[str, Any], version: int) -> AuditResult:
         for name, value in record.items()
     }
     result = AuditResult(**given)
+    if result.test == "one-run":  # its bounds on epsilon are not computed again
+        for name in _BOUNDS[:2]:
+            validate.number(at_least=0, **{name: derived[name]})
+            object.__setattr__(result, name, derived[name])
     for name in bounds:
         # Another SciPy may round its quantiles differently in the last digits.
         if not math.isclose(

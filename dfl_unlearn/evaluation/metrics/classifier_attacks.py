@@ -16,45 +16,30 @@ is unlearned, the test samples are those of the other classes (as in Dt). In add
 import warnings
 from collections.abc import Callable
 from functools import partial
-from typing import Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.mia_scores_and_divergences import (
-    entropy,
-    modified_entropy,
-    softmax,
-)
+from dfl_unlearn.evaluation.mia_scores_and_divergences import entropy, softmax
 from dfl_unlearn.evaluation.nonmembers import (
     MatchedSamples,
     matched_nonmembers,
     subsample_evenly,
 )
 
-Key = Literal["confidence", "correctness", "entropy", "modified-entropy", "probability"]
-KEYS: tuple[Key, ...] = (
-    "confidence",
-    "correctness",
-    "entropy",
-    "modified-entropy",
-    "probability",
-)
-
 FOLDS = 5
 REPEATS = 2
-"""Cross-validation repeats; ``logistic_attack_auc`` defaults to the paper's 10."""
+"""Cross-validation repeats; the paper uses 10."""
 UNDERSAMPLINGS = 5
-"""Non-member subsamples; ``logistic_attack_auc`` defaults to the paper's 100."""
+"""Non-member subsamples; the paper uses 100."""
 _STOP = {"maxiter": 100, "maxls": 50, "gtol": 1e-4, "ftol": 2.0**-46}
 
 
@@ -80,33 +65,15 @@ def mia_entropy(view: EvaluationView) -> Tensor:
 def mia_confidence(view: EvaluationView) -> Tensor:
     """Confidence-based MIA efficacy: fraction of the forget set called non-members.
 
-    Attack (b), on the confidence in the label; ``svm_nonmember_fraction`` offers other
-    features. The ideal is the retrained model's value; higher is not better.
-    """
-    return svm_nonmember_fraction(view, "confidence")
-
-
-def svm_nonmember_fraction(view: EvaluationView, key: Key = "confidence") -> Tensor:
-    """Return, per peer, the fraction of the forget set that an SVM calls non-members.
-
-    Attack (b): C = 3 and an RBF kernel with gamma = 1 / features. The non-members are
-    the test samples, the members equally many retain samples [code:
-    OPTML-Group/Unlearn-Sparse]. ``key`` selects the feature: probability of the label,
-    correctness, entropy, modified entropy, or all probabilities.
+    Attack (b): an SVM on the probability of the label, with C = 3 and an RBF kernel
+    with gamma = 1. The non-members are the test samples, the members equally many
+    retain samples [code: OPTML-Group/Unlearn-Sparse]. The ideal is the retrained
+    model's value; higher is not better.
     """
     view.check_task("mia-confidence", classes=True, one_label=True)
-    validate.one_of(KEYS, key=key)
 
     def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
         p = softmax(logits)
-        if key == "probability":
-            return p
-        if key == "entropy":
-            return entropy(p)[:, None]
-        if key == "modified-entropy":
-            return modified_entropy(p, labels)[:, None]
-        if key == "correctness":
-            return np.asarray(p.argmax(1) == labels, dtype=np.float64)[:, None]
         confidence: Floats = np.take_along_axis(p, labels[:, None], axis=1)
         return confidence
 
@@ -156,46 +123,33 @@ def mia_update(view: EvaluationView) -> Tensor:
     )
 
 
-def logistic_attack_auc(
-    rows: MatchedSamples,
-    members: Floats,
-    others: Floats,
-    *,
-    repeats: int = 10,
-    undersamplings: int = 100,
-) -> float:
+def logistic_attack_auc(rows: MatchedSamples, members: Floats, others: Floats) -> float:
     """Return the cross-validated AUC of a logistic regression, attack (c).
 
     Each subsample has k members and k non-members with the same class distribution, and
-    is split into stratified folds ``repeats`` times. The result is the mean AUC over
+    is split into stratified folds ``REPEATS`` times. The result is the mean AUC over
     all test folds, as for R2D; below 0.5 means that the fitted direction was wrong.
-    Features are standardized on each training fold, and ties count half.
+    Ties count half.
 
-    ``members`` has shape ``(k, d)`` and ``others`` ``(times * k, d)``. There are
-    ``undersamplings`` subsamples, or one if ``times`` is 1.
+    ``members`` has shape ``(k, 1)`` and ``others`` ``(times * k, 1)``. There are
+    ``UNDERSAMPLINGS`` subsamples, or one if ``times`` is 1.
     """
-    validate.integer(at_least=1, repeats=repeats, undersamplings=undersamplings)
     k = len(members)
     if k < 2:
         raise MissingInputError(
             "forget: must have at least two samples with test samples of their "
             f"classes for a fitted attack, got {k}; use mia-loss-auc"
         )
-    direction = (
-        _single_feature_weight_sign
-        if members.shape[1] == 1
-        else _logistic_regression_weights
-    )
     folds = min(FOLDS, k)
     areas = []
-    for draw in range(1 if rows.times == 1 else undersamplings):
+    for draw in range(1 if rows.times == 1 else UNDERSAMPLINGS):
         rng = rows.generator(draw)
         theirs = others[rows.subsample_nonmembers(rng)]
-        for _ in range(repeats):
+        for _ in range(REPEATS):
             inside, outside = (rng.permutation(k) % folds for _ in range(2))
             for number in range(folds):
                 mine, yours = inside == number, outside == number
-                scored = direction(members[~mine], theirs[~yours])
+                scored = _single_feature_weight_sign(members[~mine], theirs[~yours])
                 areas.append(float(auc(members[mine] @ scored, theirs[yours] @ scored)))
     return float(np.mean(areas))
 
@@ -211,26 +165,11 @@ def _single_feature_weight_sign(members: Floats, others: Floats) -> Floats:
     return sign
 
 
-def _logistic_regression_weights(members: Floats, others: Floats) -> Floats:
-    """Return the weights of a logistic regression on standardized features, (d,)."""
-    from sklearn.linear_model import LogisticRegression
-
-    x = np.concatenate([members, others])
-    std = x.std(0)
-    scale = np.where(std > 0, std, 1)
-    labels = np.repeat([1, 0], [len(members), len(others)])
-    fitted = LogisticRegression().fit((x - x.mean(0)) / scale, labels)
-    weights: Floats = fitted.coef_[0] / scale
-    return weights
-
-
 def _logistic_attack_auc_per_peer(
     rows: MatchedSamples, members: Floats, others: Floats
 ) -> Tensor:
-    """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
-    fit = partial(
-        logistic_attack_auc, rows, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
-    )
+    """Return the AUC of attack (c) per peer, from features ``(N, k, 1)``."""
+    fit = partial(logistic_attack_auc, rows)
     # The subsamples and folds follow from the random stream and the classes.
     draws = rows.generator(0).bytes(16), rows.others.labels.numpy().tobytes()
     attack = f"logistic AUC {REPEATS, UNDERSAMPLINGS, FOLDS, rows.times, draws}"

@@ -16,7 +16,7 @@ def lira(view: EvaluationView) -> Tensor:
     Trains 16 shadow runs, shared by the original, unlearned and retrained model. The
     ideal is the retrained model's value.
     """
-    return torch.from_numpy(attack_network(view, unlearned=False).auc)
+    return torch.from_numpy(attack_network(view, unlearned=False))
 
 
 @metrics.register("u-lira")
@@ -27,7 +27,7 @@ def u_lira(view: EvaluationView) -> Tensor:
     Trains and unlearns 16 shadow runs, shared by the original, unlearned and retrained
     model. The ideal is the retrained model's value.
     """
-    return torch.from_numpy(attack_network(view, unlearned=True).auc)
+    return torch.from_numpy(attack_network(view, unlearned=True))
 
 
 @metrics.register("u-lira-method")
@@ -44,4 +44,4 @@ def u_lira_method(view: EvaluationView) -> Tensor:
         return torch.full((view.n,), 0.5, dtype=torch.float64)
     if view.world == "before":
         attack = attack_method(view, unlearned=False)
-    return torch.from_numpy(attack.auc)
+    return torch.from_numpy(attack)

@@ -76,8 +76,7 @@ def small(run, protocol, **options):
     "protocol", [MODEL, RrDu(epsilon=0.5, hops=4, public_radius=1.0)]
 )
 def test_a_claim_that_holds_is_consistent(run, protocol):
-    told = []
-    audit = small(run, protocol, progress=lambda *done: told.append(done))
+    audit = small(run, protocol)
     assert audit.verdict == "consistent"
     assert audit.epsilon_lower <= 0.5 < audit.ceiling
     assert [c.verdict for c in audit.negative_controls] == ["refuted", "refuted"]
@@ -86,8 +85,6 @@ def test_a_claim_that_holds_is_consistent(run, protocol):
     assert 0 < audit.shift_measured <= audit.claim.sensitivity
     assert audit.seeds[0] == "audit/0/unlearned"
     assert AuditResult.from_json(audit.to_json()) == audit
-    assert ("training", 80, 80) in told
-    assert ("unlearning", 80, 80) in told
 
 
 @pytest.mark.long

@@ -143,7 +143,7 @@ def test_replicas_are_reused_only_for_the_same_run_seeds_and_samples():
     run = simulate("ring", blobs([6] * 3), "logistic", SimulationConfig.plain(rounds=2))
 
     def check(run, trees):
-        params = replica_cache.trained_replicas(run, trees, None)
+        params = replica_cache.trained_replicas(run, trees)
         assert params.equal(
             replica_cache.retrain_replicas_from_scratch(run, trees).params
         )

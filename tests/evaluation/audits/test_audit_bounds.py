@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from scipy import stats
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.errors import (
@@ -16,8 +15,6 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     best_threshold_rule,
     epsilon_lower_bound,
     max_auditable_epsilon,
-    one_run_epsilon,
-    one_run_p_value,
     per_sample_guarantee,
 )
 
@@ -59,80 +56,6 @@ def test_audit_oracles(counts, delta, gamma, expected):
 )
 def test_audit_ceilings_are_the_oracles(n, expected):
     assert max_auditable_epsilon(n, n, 1e-5, 0.05) == pytest.approx(expected, abs=5e-5)
-
-
-@pytest.mark.parametrize(
-    ("guesses", "delta", "gamma", "expected"),
-    [
-        ((1000, 100, 100), 0, 0.05, 3.49296543),
-        ((1000, 100, 100), 1e-5, 0.05, 3.46537635),
-        ((1000, 200, 150), 0, 0.05, 0.82139624),
-        ((1000, 200, 150), 1e-5, 0.05, 0.81997291),
-        ((1000, 1000, 550), 0, 0.05, 0.09422369),
-        ((5000, 500, 500), 1e-5, 0.05, 4.97775757),
-        ((100, 20, 20), 0, 0.05, 1.82271561),
-        ((1000, 100, 55), 0, 0.05, 0),
-        ((1000, 100, 95), 1e-6, 0.01, 1.93613417),
-        ((2000, 400, 380), 1e-5, 0.05, 2.55415014),
-        ((100, 100, 75), 0, 0.05, 0.7022139309),
-        ((1000, 1000, 600), 0, 0.05, 0.2974679236),
-    ],
-)
-def test_one_run_oracles(guesses, delta, gamma, expected):
-    assert one_run_epsilon(*guesses, delta, gamma) == pytest.approx(expected, abs=1e-7)
-
-
-@pytest.mark.parametrize(
-    ("guesses", "delta", "expected"),
-    [
-        ((1000, 100, 95), 0, 1.460470075e-8),
-        ((1000, 100, 95), 1e-5, 6.639144684e-4),
-        ((1000, 200, 150), 0, 0.3031877298),
-        ((1000, 200, 150), 1e-5, 0.3044225124),
-    ],
-)
-def test_one_run_p_values_are_the_oracles(guesses, delta, expected):
-    assert one_run_p_value(*guesses, 1.0, delta) == pytest.approx(expected, rel=1e-9)
-
-
-@given(
-    guesses=st.integers(1, 60),
-    data=st.data(),
-    epsilon=st.floats(0, 5),
-    delta=st.sampled_from([0.0, 1e-6, 1e-3]),
-)
-def test_one_run_p_value_is_its_formula(guesses, data, epsilon, delta):
-    correct = data.draw(st.integers(0, guesses))
-    canaries = guesses + data.draw(st.integers(0, 100))
-    right = math.exp(epsilon) / (1 + math.exp(epsilon))
-
-    def tail(v):
-        return float(stats.binom.sf(v - 1, guesses, right))
-
-    steps = [(tail(correct - i) - tail(correct)) / i for i in range(1, correct + 1)]
-    expected = tail(correct) + 2 * canaries * delta * max(steps, default=0)
-    value = one_run_p_value(canaries, guesses, correct, epsilon, delta)
-    assert value == pytest.approx(min(1, expected), rel=1e-9, abs=1e-14)
-
-
-@given(
-    guesses=st.integers(1, 300),
-    data=st.data(),
-    delta=st.sampled_from([0.0, 1e-6, 1e-4]),
-    gamma=st.sampled_from([1e-3, 0.05]),
-)
-def test_one_run_bound_is_where_the_p_value_first_passes_gamma(
-    guesses, data, delta, gamma
-):
-    # Valid only if no smaller epsilon has a larger p-value: it rises up to there.
-    correct = data.draw(st.integers(0, guesses))
-    bound = one_run_epsilon(400, guesses, correct, delta, gamma)
-    grid = np.linspace(0, bound, 50)
-    values = [one_run_p_value(400, guesses, correct, e, delta) for e in grid]
-    assert (np.diff(values) >= -1e-12).all()
-    if bound > 0:
-        assert max(values) <= gamma
-    assert one_run_p_value(400, guesses, correct, bound + 1e-9, delta) > gamma
 
 
 def test_a_claim_about_the_set_says_less_about_one_record():
@@ -222,10 +145,6 @@ def test_what_cannot_be_a_count_or_a_level_is_refused():
         epsilon_lower_bound(0, 5, 0, 5, 1, 0.05)
     with pytest.raises(InvalidArgumentError, match=r"gamma: .* got 0"):
         max_auditable_epsilon(5, 5, 0, 0)
-    with pytest.raises(InvalidArgumentError, match=r"guesses: .* got 11"):
-        one_run_epsilon(10, 11, 3, 0, 0.05)
-    with pytest.raises(InvalidArgumentError, match=r"correct: .* got 5"):
-        one_run_p_value(10, 4, 5, 1, 0)
     with pytest.raises(InvalidPrivacyParameterError, match=r"epsilon: .* got -1"):
         per_sample_guarantee(-1, 0)
     with pytest.raises(NumericalError, match=r"scores_unlearned: .* got 1 NaN"):

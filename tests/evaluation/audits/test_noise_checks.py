@@ -2,15 +2,15 @@ import math
 
 import numpy as np
 import pytest
-from noise_audit import chance_correlation_threshold, largest_correlation
-
-from dfl_unlearn.errors import InvalidArgumentError, NumericalError
-from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
-    ENOUGH,
-    TOLERANCE,
+from noise_audit import (
+    chance_correlation_threshold,
     degrees_of_freedom,
+    largest_correlation,
     measured_std,
 )
+
+from dfl_unlearn.errors import InvalidArgumentError, NumericalError
+from dfl_unlearn.evaluation.audits.result import ENOUGH, TOLERANCE
 
 
 def draw(*shape, seed=0):

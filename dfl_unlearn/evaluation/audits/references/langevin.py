@@ -10,7 +10,7 @@ the final models, which are a function of them.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -99,14 +99,10 @@ class LangevinExperiment:
             rows=self._train_on_retain_set(exact, 1.0, [still])[0], slack=0.0
         )
 
-    def trained(
-        self,
-        trees: Sequence[RngTree],
-        progress: Callable[[int], None] | None = None,
-    ) -> Tensor:
+    def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
         run = replace(self.setting.run, model=self._model)
-        return retrain_replicas_from_scratch(run, trees, progress=progress).params
+        return retrain_replicas_from_scratch(run, trees).params
 
     def before(self) -> Tensor:
         """Return the end of noise-free training on all data, ``(N, P)``."""

@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNew
 class NewtonExperiment(ReplicatedExperiment):
     """Newton correction, compared with the exact target under the same noise."""
 
-    stacked, sources, first = False, 1, False
+    stacked, sources = False, 1
 
     def __init__(
         self,

@@ -4,7 +4,7 @@ As in the certificate, all vectors are relative to the centre of the clipping ba
 in its units.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.protocols.noisy_fine_tune import ClippingBall, Noisy
 class NoisyFineTuneExperiment:
     """Noised clipped models, compared with the centre or clipped retrained models."""
 
-    stacked, single, first = True, False, False
+    stacked, single = True, False
 
     def __init__(self, setting: AuditSetting, protocol: NoisyFineTune) -> None:
         """Compute the reference's starting point and execute the protocol once."""
@@ -55,13 +55,9 @@ class NoisyFineTuneExperiment:
             rows = rows * (self._ball.radius / rows.norm(dim=1)).clamp_max(1)[:, None]
         self.target = ExactTarget(rows=rows, slack=0.0)
 
-    def trained(
-        self,
-        trees: Sequence[RngTree],
-        progress: Callable[[int], None] | None = None,
-    ) -> Tensor:
+    def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
-        return self._to_ball_units(trained_replicas(self.setting.run, trees, progress))
+        return self._to_ball_units(trained_replicas(self.setting.run, trees))
 
     def before(self) -> Tensor:
         """Return the audited run's models, ``(N, P)``."""

@@ -61,7 +61,7 @@ class OutputPerturbation(ReplicatedExperiment):
         ...     return OutputPerturbation(setting, protocol, shared_noise=False)
     """
 
-    single, first = False, False
+    single = False
 
     def __init__(
         self,

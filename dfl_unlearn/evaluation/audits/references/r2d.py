@@ -8,7 +8,7 @@ and its checkpoints replace those of the audited run. The second, the reference,
 store in which the forget set is overwritten. Only the releases are repeated.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
@@ -66,15 +66,9 @@ class RewindExperiment(OutputPerturbation):
         self._never = _retrain_on_current_data(replace(without, data=unseen))
         self.target = ExactTarget(rows=self._never.state.params, slack=0.0)
 
-    def trained(
-        self,
-        trees: Sequence[RngTree],
-        progress: Callable[[int], None] | None = None,
-    ) -> Tensor:
+    def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the same trained models for each replica: training is not random."""
         params = self._seen[self.setting.run.config.dtype].state.params
-        if progress is not None:
-            progress(len(trees))
         return params.expand(len(trees), *params.shape)
 
     def before(self) -> Tensor:

@@ -1,7 +1,7 @@
 """The trained replicas of the last audited run, which its other audits reuse."""
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from torch import Tensor
 
@@ -13,17 +13,13 @@ from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scra
 _LAST: list[tuple["weakref.ref[TrainedRun]", object, Tensor]] = []
 
 
-def trained_replicas(
-    run: TrainedRun, trees: Sequence[RngTree], progress: Callable[[int], None] | None
-) -> Tensor:
+def trained_replicas(run: TrainedRun, trees: Sequence[RngTree]) -> Tensor:
     """Return the models of one retraining per tree, ``(R, N, P)``, as a copy."""
     key = tuple(trees), run.data.fingerprint()  # samples can be changed in place
     for owner, known, params in _LAST:
         if owner() is run and known == key:
-            if progress is not None:
-                progress(len(trees))
             return params.clone()
     _LAST.clear()
-    params = retrain_replicas_from_scratch(run, trees, progress=progress).params
+    params = retrain_replicas_from_scratch(run, trees).params
     _LAST[:] = [(weakref.ref(run, lambda _: _LAST.clear()), key, params)]
     return params.clone()

@@ -44,7 +44,7 @@ _ROUNDING = {torch.float64: 1e-9, torch.float32: 1e-4}
 class TokenWalkExperiment(ReplicatedExperiment):
     """A token walk from the mean model, compared with one from the exact minimizer."""
 
-    stacked, single, sources, first = False, False, 1, True
+    stacked, single, sources = False, False, 1
 
     def __init__(self, setting: AuditSetting, protocol: RrDu) -> None:
         """Solve for the target and execute the protocol once."""
