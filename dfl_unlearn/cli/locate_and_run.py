@@ -67,7 +67,6 @@ def run_and_print(
     *,
     page: bool,
     how: Callable[..., Any] | None = None,
-    max_graph_mb: int | None = None,
     summary: "Summary | None" = None,
 ) -> None:
     """Run an experiment and print its results; exit with 4 if a request is rejected.
@@ -87,9 +86,7 @@ def run_and_print(
     refusals: list[Refusal] = []
     if how is None:
         how = lambda one, **more: run_experiment(one, common.runs, **more)  # noqa: E731
-    trained, outcomes, tables = how(
-        experiment, tell=tell, refusals=refusals, max_graph_mb=max_graph_mb
-    )
+    trained, outcomes, tables = how(experiment, tell=tell, refusals=refusals)
     assert trained.folder is not None
     if experiment.stream is not None:
         _print_stream(trained.folder, trained.digest)

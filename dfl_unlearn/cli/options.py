@@ -20,16 +20,6 @@ Large = Annotated[
     bool,
     typer.Option("--allow-large", help="Run even if there may not be enough memory."),
 ]
-MaxGraph = Annotated[
-    int | None,
-    typer.Option(
-        "--max-graph-mb",
-        metavar="N",
-        min=1,
-        max=16384,
-        help="Size limit for graph files, in MB (default: 256).",
-    ),
-]
 Engine = Annotated[
     str | None,
     typer.Option(

@@ -7,7 +7,7 @@ of a text's answer.
 
 import copy
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, cast, get_args
@@ -35,7 +35,6 @@ from dfl_unlearn.language.adapters import (
     with_adapter_merged,
 )
 from dfl_unlearn.language.generation import (
-    Continuation,
     generate_greedy,
     prompt_batches,
     warn_of_cut_answers,
@@ -362,40 +361,18 @@ class LanguageModel(ModelWithData):
         ignored; either all or none have an image. A cut answer gives a warning, unless
         it is longer than its pair's.
         """
-        encoder = self.encoder
-        answers = self._continue(params, questions, encoder.asked, most_tokens)
+        network, encoder = self.network(params), self.encoder
+        like = params.new_empty(0).to(next(network.parameters()).device)
+        answers = []
+        with deterministic_device(like.device):
+            for batch in prompt_batches(questions, encoder.asked, most_tokens):
+                inputs = batch.inputs(like)
+                answers += generate_greedy(
+                    network, encoder.tokenizer, inputs, most_tokens
+                )
         cut = [q for q, answer in zip(questions, answers, strict=True) if answer.cut]
         warn_of_cut_answers(encoder, cut, most_tokens)
         return [answer.text for answer in answers]
-
-    @torch.no_grad()
-    def complete(
-        self, params: Tensor, beginnings: Sequence[str], *, most_tokens: int = 128
-    ) -> list[str]:
-        """Return each prefix's greedy continuation, at most ``most_tokens`` tokens."""
-        encoder = self.encoder
-        tokens = [encoder.start + encoder.tokens(text) for text in beginnings]
-        continuations = self._continue(params, tokens, encoder.waiting, most_tokens)
-        return [continuation.text for continuation in continuations]
-
-    def _continue(
-        self,
-        params: Tensor,
-        prompts: Sequence[Any],
-        encode: Callable[[Sequence[Any]], Encoded],
-        most_tokens: int,
-    ) -> list[Continuation]:
-        """Return the greedy continuations of prompts, which ``encode`` batches."""
-        network, tokenizer = self.network(params), self.encoder.tokenizer
-        like = params.new_empty(0).to(next(network.parameters()).device)
-        continuations = []
-        with deterministic_device(like.device):
-            for batch in prompt_batches(prompts, encode, most_tokens):
-                inputs = batch.inputs(like)
-                continuations += generate_greedy(
-                    network, tokenizer, inputs, most_tokens
-                )
-        return continuations
 
     def backbone_digest(self) -> str:
         """Return the SHA-256 of the frozen weights and buffers."""

@@ -10,13 +10,11 @@ import unicodedata
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby, islice
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core import validate
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.text_records import QAPair, Text
@@ -67,18 +65,13 @@ def mean_losses(model: LanguageModel, params: Tensor, texts: Sequence[Text]) -> 
 
 
 def truth_ratios(
-    model: LanguageModel,
-    params: Tensor,
-    texts: Sequence[QAPair],
-    mean: Literal["geometric", "arithmetic"] = "geometric",
+    model: LanguageModel, params: Tensor, texts: Sequence[QAPair]
 ) -> Array:
     """Return the truth ratio: likelihood of wrong answers over the paraphrased one.
 
-    There is one value per question, NaN without ``perturbed_answers``. Their ``mean``
-    is ``geometric`` as in TOFU's forget quality, or ``arithmetic`` as in its model
-    utility.
+    There is one value per question, NaN without ``perturbed_answers``. Their mean is
+    geometric, as in TOFU's forget quality.
     """
-    validate.one_of(("geometric", "arithmetic"), mean=mean)
     perturbed = {k: text for k, text in enumerate(texts) if text.perturbed_answers}
     variants = [
         replace(text, answer=answer)
@@ -89,7 +82,7 @@ def truth_ratios(
     ratios = np.full(len(texts), math.nan)
     for k, text in perturbed.items():
         right, *wrong = islice(losses, 1 + len(text.perturbed_answers))
-        ratios[k] = ratio_of(right, np.array(wrong), mean)
+        ratios[k] = np.exp(-np.mean(wrong)) / np.exp(-right)
     return ratios
 
 
@@ -104,30 +97,16 @@ def truth_score(ratios: Array, *, forgotten: bool) -> float:
     return float(np.nanmean(np.maximum(0, 1 - ratios)))
 
 
-def ratio_of(
-    right: float, wrong: Array, mean: Literal["geometric", "arithmetic"] = "geometric"
-) -> float:
-    """Return the truth ratio of mean losses; NaN without wrong answers."""
-    if not len(wrong):
-        return math.nan
-    likely = np.exp(-wrong.mean()) if mean == "geometric" else np.exp(-wrong).mean()
-    return float(likely / np.exp(-right))
+def rouge_l(answer: str, said: str) -> float:
+    """Return the ROUGE-L recall in [0, 1] of ``said`` against the true ``answer``.
 
-
-def rouge_l(
-    answer: str, said: str, measure: Literal["recall", "f"] = "recall"
-) -> float:
-    """Return the ROUGE-L score in [0, 1] of ``said`` against the true ``answer``.
-
-    Words are stemmed. ``measure`` is ``recall`` as in TOFU, or ``f`` as in MUSE.
+    Words are stemmed, as in TOFU.
     """
     check_installed("rouge_score")
     from rouge_score.rouge_scorer import RougeScorer
 
-    found = RougeScorer(["rougeL"], tokenizer=_AnyScript()).score(answer, said)[
-        "rougeL"
-    ]
-    return float(found.recall if measure == "recall" else found.fmeasure)
+    scorer = RougeScorer(["rougeL"], tokenizer=_AnyScript())
+    return float(scorer.score(answer, said)["rougeL"].recall)
 
 
 class _AnyScript:

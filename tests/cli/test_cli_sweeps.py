@@ -76,7 +76,8 @@ def test_a_sweep_tells_what_it_did_and_goes_on(file, tmp_path, capsys, slow_phas
 def test_the_first_failure_decides_the_exit_code(file, tmp_path, capsys):
     words = ("sweep", file, "--runs", tmp_path, "--jobs", 1, "topology.n=7,4")
     words = (*words, "training.local.steps=1", "topology.use=torus,ring")
-    assert call(*words, "--mode", "zip", "--name", "b", "--json") == 2
+    file.write_text(FILE + '[sweep]\nmode = "zip"\n')
+    assert call(*words, "--name", "b", "--json") == 2
     out, err = capsys.readouterr()
     told = json.loads(out)
     assert [f["error"] for f in told["failed"]] == ["InvalidArgumentError"]
@@ -90,7 +91,6 @@ def test_the_first_failure_decides_the_exit_code(file, tmp_path, capsys):
     ("words", "message"),
     [
         (("--seeds", "0,x"), r"--seeds: must be comma-separated integers, got '0,x'"),
-        (("--mode", "latin"), "--mode: must be one of grid, zip, random"),
         (("--engine", "dask"), "--engine: must be one of processes, ray"),
         (("--jobs", "0"), "jobs: must be an integer >= 1"),
     ],
@@ -105,7 +105,8 @@ def test_wrong_options_are_named(file, tmp_path, words, message):
 
 
 def test_a_random_sweep_from_the_command_line(file, tmp_path, capsys):
-    words = ("sweep", file, "--mode", "random", "--samples", 3, "--dry-run", "--json")
+    file.write_text(FILE + '[sweep]\nmode = "random"\nsamples = 3\n')
+    words = ("sweep", file, "--dry-run", "--json")
     assert call(*words, "training.rounds={low=2, high=9}") == 0
     first = json.loads(capsys.readouterr().out)["cases"]
     assert len(first) == 3
@@ -116,7 +117,7 @@ def test_a_file_never_lets_other_machines_in(file):
     from dfl_unlearn.cli.commands.sweep import build_sweep
 
     file.write_text(FILE + "[execution]\nray_allow_remote = true\n")
-    options = dict.fromkeys(("name", "mode", "samples", "seeds"))
+    options = dict.fromkeys(("name", "seeds"))
     found = build_sweep(
         file, ["execution.ray_allow_remote=true"], allow_large=True, **options
     )

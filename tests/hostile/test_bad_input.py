@@ -500,22 +500,6 @@ def test_self_loops_are_dropped_aloud_or_refused(command, tmp_path):
     )
 
 
-def test_a_large_graph_file_needs_permission(command, tmp_path):
-    padding = f"<!--{'x' * 2**20}-->"
-    text = graphml("abc", TRIANGLE).replace("</graphml>", f"{padding}</graphml>")
-    (tmp_path / "g.graphml").write_text(text)
-    (tmp_path / "exp.toml").write_text(ON_GRAPH)
-    refused(
-        command,
-        tmp_path,
-        ["run", "exp.toml", "--max-graph-mb", 1],
-        r"InputTooLargeError: g\.graphml is .* MB; limit 1 MB \(raise with --max-g",
-    )
-    for limit in ([], ["--max-graph-mb", 2]):
-        code, _, complaint = command("run", "exp.toml", "--dry-run", *limit)
-        assert code == 0, complaint
-
-
 # --- size of the whole ----------------------------------------------------------------
 
 

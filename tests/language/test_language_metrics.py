@@ -5,14 +5,7 @@ import pytest
 from lm_scores import MEMBERSHIP, TextScores, least_likely, membership, scores, utility
 from small_language import TEXTS, adapted
 
-from dfl_unlearn.language.metrics import forget_quality, ratio_of, rouge_l
-
-
-def test_the_truth_ratio_and_its_two_means():
-    wrong = np.array([2.0, 3.0, 4.0])
-    assert ratio_of(1.0, wrong) == pytest.approx(0.1353352832366127)
-    assert ratio_of(1.0, wrong, "arithmetic") == pytest.approx(0.1843339309253063)
-    assert np.isnan(ratio_of(1.0, wrong[:0]))
+from dfl_unlearn.language.metrics import forget_quality, rouge_l
 
 
 def test_forget_quality_is_a_test_of_two_samples():
@@ -24,16 +17,15 @@ def test_forget_quality_is_a_test_of_two_samples():
 
 
 @pytest.mark.parametrize(
-    ("answer", "said", "recall", "f"),
+    ("answer", "said", "recall"),
     [
-        ("Alda Quill was born in Quito.", "Alda Quill was born in Lyon.", 5 / 6, 5 / 6),
-        ("The sky is blue.", "I do not know.", 0, 0),
-        ("The sky is blue.", "The sky is very blue today", 1, 0.8),
+        ("Alda Quill was born in Quito.", "Alda Quill was born in Lyon.", 5 / 6),
+        ("The sky is blue.", "I do not know.", 0),
+        ("The sky is blue.", "The sky is very blue today", 1),
     ],
 )
-def test_rouge_l(answer, said, recall, f):
+def test_rouge_l(answer, said, recall):
     assert rouge_l(answer, said) == pytest.approx(recall)
-    assert rouge_l(answer, said, "f") == pytest.approx(f)
 
 
 def test_least_likely_tokens():

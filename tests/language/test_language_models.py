@@ -143,7 +143,7 @@ def test_many_questions_are_asked_in_parts_with_the_same_answers(monkeypatch):
     whole_answers = model.generate(params, TEXTS[:5], most_tokens=4)
     monkeypatch.setattr("dfl_unlearn.language.generation._MOST_PROMPTS", 2)
     assert model.generate(params, TEXTS[:5], most_tokens=4) == whole_answers
-    assert model.generate(params, []) == model.complete(params, []) == []
+    assert model.generate(params, []) == []
 
 
 def test_texts_in_one_row_know_nothing_of_each_other():

@@ -13,7 +13,7 @@ from dfl_unlearn.cli.locate_and_run import (
     find_run_folder,
     with_execution_options,
 )
-from dfl_unlearn.cli.options import AsJson, Debug, Large, MaxGraph, Quiet, Runs
+from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs
 from dfl_unlearn.cli.output import (
     common,
     print_error,
@@ -57,7 +57,6 @@ def audit(
         str | None, typer.Option(metavar="ID", help="Audit only this request, e.g. r0.")
     ] = None,
     allow_large: Large = False,
-    max_graph_mb: MaxGraph = None,
     runs: Runs = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
@@ -79,7 +78,7 @@ def audit(
         experiment = load_experiment(source, [])
         options = ExecutionOptions(allow_large=allow_large)
         experiment = with_execution_options(experiment, options)
-        trained, *_ = run_experiment(experiment, common.runs, max_graph_mb=max_graph_mb)
+        trained, *_ = run_experiment(experiment, common.runs)
     else:
         trained = load_run(find_run_folder(source))
     assert trained.folder is not None

@@ -20,7 +20,6 @@ from dfl_unlearn.cli.options import (
     Debug,
     Engine,
     Large,
-    MaxGraph,
     Quiet,
     RayAddress,
     RayAllowRemote,
@@ -68,7 +67,6 @@ def resume(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    max_graph_mb: MaxGraph = None,
     runs: Runs = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
@@ -114,7 +112,6 @@ def resume(
             jobs=1 if engine == "inline" else workers,
             retry_failed=True,
             engine="ray" if engine == "ray" else "processes",
-            max_graph_mb=max_graph_mb,
             ray_address=ray_address,
             ray_allow_remote=ray_allow_remote,
         )
@@ -138,7 +135,6 @@ def resume(
                 how=lambda one, **more: resume_experiment(
                     folder, execution=one.execution, **more
                 ),
-                max_graph_mb=max_graph_mb,
             )
             return
     if replay:

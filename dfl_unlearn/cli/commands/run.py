@@ -16,7 +16,6 @@ from dfl_unlearn.cli.options import (
     Debug,
     Engine,
     Large,
-    MaxGraph,
     Quiet,
     RayAddress,
     RayAllowRemote,
@@ -55,7 +54,6 @@ def run(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    max_graph_mb: MaxGraph = None,
     runs: Runs = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
@@ -86,7 +84,7 @@ def run(
     )
     experiment = with_execution_options(experiment, options)
     if dry_run:
-        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+        parts = build_parts(experiment)
         check_requests(experiment, *parts)
         config = to_config(experiment)
         if common.as_json:
@@ -94,4 +92,4 @@ def run(
         else:
             print_even_if_quiet(to_toml(config).rstrip())
         return
-    run_and_print(experiment, page=not no_report, max_graph_mb=max_graph_mb)
+    run_and_print(experiment, page=not no_report)

@@ -17,7 +17,6 @@ from dfl_unlearn.cli.options import (
     Debug,
     Jobs,
     Large,
-    MaxGraph,
     Quiet,
     RayAddress,
     RayAllowRemote,
@@ -61,20 +60,9 @@ def sweep(
         typer.Option(help="Name of the sweep and its folder (default: from the file)."),
     ] = None,
     jobs: Jobs = None,
-    mode: Annotated[
-        str | None,
-        typer.Option(
-            metavar="grid|zip|random",
-            help="grid: all combinations; zip: the k-th value of every axis; random: "
-            "random search (default: grid).",
-        ),
-    ] = None,
     seeds: Annotated[
         str | None,
         typer.Option(help="Seeds to run each case with, e.g. 0,1,2 (default: 0)."),
-    ] = None,
-    samples: Annotated[
-        int | None, typer.Option(help="Number of points for --mode random.")
     ] = None,
     retry_failed: Annotated[
         bool, typer.Option("--retry-failed", help="Run failed cases again.")
@@ -101,7 +89,6 @@ def sweep(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    max_graph_mb: MaxGraph = None,
     runs: Runs = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
@@ -115,13 +102,7 @@ def sweep(
     first failure. A protocol that rejects a request has no rows in the table.
     """
     found = build_sweep(
-        file,
-        overrides or (),
-        name=name,
-        mode=mode,
-        samples=samples,
-        seeds=seeds,
-        allow_large=allow_large,
+        file, overrides or (), name=name, seeds=seeds, allow_large=allow_large
     )
     if dry_run:
         list_cases(found)
@@ -131,7 +112,6 @@ def sweep(
         jobs=jobs,
         retry_failed=retry_failed,
         engine=engine,
-        max_graph_mb=max_graph_mb,
         share=not no_share,
         ray_address=ray_address,
         ray_allow_remote=ray_allow_remote,
@@ -143,25 +123,14 @@ def build_sweep(
     overrides: Sequence[str],
     *,
     name: str | None,
-    mode: str | None,
-    samples: int | None,
     seeds: str | None,
     allow_large: bool,
 ) -> "Sweep":
     """Load a sweep from a file; options that are not None override the file."""
     from dfl_unlearn.experiment.sweeps import load_sweep
-    from dfl_unlearn.experiment.sweeps.axes import MODES
 
-    if mode is not None:
-        one_of(MODES, **{"--mode": mode})
-    sweep = load_sweep(
-        file,
-        overrides,
-        name=name,
-        mode=mode,  # type: ignore[arg-type]
-        samples=samples,
-        seeds=None if seeds is None else parse_seeds(seeds),
-    )
+    numbers = None if seeds is None else parse_seeds(seeds)
+    sweep = load_sweep(file, overrides, name=name, seeds=numbers)
     assert isinstance(sweep.base, Mapping)
     execution = sweep.base.get("execution", {})
     if isinstance(execution, Mapping):
@@ -211,7 +180,6 @@ def run_and_print_sweep(
     jobs: int | None,
     retry_failed: bool,
     engine: str,
-    max_graph_mb: int | None,
     share: bool = True,
     ray_address: str | None = None,
     ray_allow_remote: bool = False,
@@ -219,7 +187,7 @@ def run_and_print_sweep(
 ) -> None:
     """Run a sweep in its folder and print the result.
 
-    ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
+    ``jobs`` defaults to one per core.
     """
     from dfl_unlearn.experiment.sweeps import run_sweep
     from dfl_unlearn.simulation.folder.run_folder import runs_root
@@ -237,7 +205,6 @@ def run_and_print_sweep(
             retry_failed=retry_failed,
             progress=not common.quiet,
             engine=how,
-            max_graph_mb=max_graph_mb,
             share=share,
             ray_address=ray_address,
             ray_allow_remote=ray_allow_remote,

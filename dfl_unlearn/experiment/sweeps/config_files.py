@@ -31,8 +31,6 @@ def load_sweep(
     path: str | Path,
     overrides: Sequence[str] = (),
     *,
-    mode: Mode | None = None,
-    samples: int | None = None,
     seeds: Sequence[int] | None = None,
     name: str | None = None,
 ) -> Sweep:
@@ -52,8 +50,6 @@ def load_sweep(
             the base and drops the file's axis of that key. Values are as in
             ``load_experiment``; commas inside brackets and braces do not separate. In
             mode ``random``, ``key={low=a,high=b}`` is an axis too.
-        mode: Overrides the file's.
-        samples: Overrides the file's.
         seeds: Overrides the file's.
         name: Overrides the experiment's name, which defaults to the file's stem.
 
@@ -80,17 +76,14 @@ def load_sweep(
     axes = _flatten_axes(axes)
     rest = {key: value for key, value in given.items() if key != "axes"}
     section = parse_dataclass_strict(SweepSection, rest, where, path="sweep")
-    mode = section.mode if mode is None else mode
     for text in overrides:
-        _apply_override(table, axes, text, mode)
+        _apply_override(table, axes, text, section.mode)
     found = table.get("name", Path(path).stem) if name is None else name
-    if samples is None and mode == "random":
-        samples = section.samples
     return Sweep(
         base=table,
         axes=axes,
-        mode=mode,
-        samples=samples,
+        mode=section.mode,
+        samples=section.samples if section.mode == "random" else None,
         seeds=section.seeds if seeds is None else seeds,
         name=found,
     )

@@ -19,7 +19,7 @@ from dfl_unlearn.tracing.influence_trace import InfluenceMode
 
 
 def influence_mode_of_sweep(
-    root: Path, cases: Sequence[PlannedCase], max_graph_mb: int | None
+    root: Path, cases: Sequence[PlannedCase]
 ) -> InfluenceMode | None:
     """Return the mode of the cases that state none; None if there are no such cases.
 
@@ -30,7 +30,7 @@ def influence_mode_of_sweep(
         ConfigError: If a case states a mode that its training does not support.
     """
     modes = set()
-    for case, setup in _traced_trainings(cases, max_graph_mb):
+    for case, setup in _traced_trainings(cases):
         if stated := case.experiment.evaluation.influence:
             _check_stated_mode(stated, case, setup)
         else:
@@ -43,7 +43,7 @@ def influence_mode_of_sweep(
 
 
 def _traced_trainings(
-    cases: Sequence[PlannedCase], max_graph_mb: int | None
+    cases: Sequence[PlannedCase],
 ) -> Iterator[tuple[PlannedCase, EngineSetup]]:
     """Yield each training of the first seed whose influence a case measures."""
     distinct = {
@@ -55,9 +55,7 @@ def _traced_trainings(
     }
     for case in distinct.values():
         try:
-            topology, data, model = build_parts(
-                case.experiment, max_graph_mb=max_graph_mb
-            )
+            topology, data, model = build_parts(case.experiment)
         except DflUnlearnError:  # the case fails with it, and the others still run
             continue
         config = bind_to_topology(case.experiment.training, topology)

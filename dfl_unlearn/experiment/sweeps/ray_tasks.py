@@ -137,9 +137,7 @@ class _Tasks:
             self._objects[key] = put(task.inputs[key])
         inputs = {key: self._objects[key] for key in task.inputs}
         if self._session.cluster:
-            loaders = input_loaders(
-                case.experiment, task.arguments["max_graph_mb"], self._occasion
-            )
+            loaders = input_loaders(case.experiment, self._occasion)
             inputs |= {one[0]: self._put_loaded(*one) for one in loaders}
         donors = filter(None, map(self._donors.get, _donor_keys(case)))
         donor = next(donors, None) if task.arguments["sharing"] else None

@@ -142,7 +142,7 @@ def read_graph(
 
 def read_file(path: Path, where: str, max_bytes: int) -> bytes:
     """Return the content of a graph file, decompressed if it is in gzip format."""
-    remedy = "(raise with --max-graph-mb, or max_bytes in Python)"
+    remedy = "(raise with max_bytes in Python)"
     data = read_bytes(path, where, max_bytes=max_bytes, remedy=remedy)
     if not data.startswith(b"\x1f\x8b"):
         return data

@@ -299,10 +299,11 @@ def test_a_range_is_an_axis_in_random_mode_only(tmp_path):
     file = tmp_path / "a.toml"
     file.write_text(FILE.split("[sweep]")[0])
     word = "training.rounds={low=2, high=9}"
-    sweep = load_sweep(file, [word], mode="random", samples=3)
-    assert all(2 <= p["training.rounds"] <= 9 for p in sweep.points())
     with pytest.raises(ConfigError, match=r"training\.rounds"):
         load_sweep(file, [word]).cases()
+    file.write_text(file.read_text() + '[sweep]\nmode = "random"\nsamples = 3\n')
+    sweep = load_sweep(file, [word])
+    assert all(2 <= p["training.rounds"] <= 9 for p in sweep.points())
 
 
 @pytest.mark.parametrize(

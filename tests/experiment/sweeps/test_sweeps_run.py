@@ -366,13 +366,6 @@ def test_arguments_are_checked_first(tmp_path, arguments, words):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
-def test_pages_are_written_where_they_are_asked_for(tmp_path):
-    base = forgetting(report={"figures": [], "html": True})
-    run_sweep(Sweep(base=base, axes={}), tmp_path / "a", pages=True)
-    assert len(list((tmp_path / "a").glob("cases/*/report.html"))) == 1
-
-
 def test_progress_counts_cases_and_failures_with_an_estimate(progress_clock, capsys):
     with phase("sweep") as work:
         bar = SweepProgress(work, 45, [3.0] * 5, 0, jobs=2)

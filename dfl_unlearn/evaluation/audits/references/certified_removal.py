@@ -33,7 +33,7 @@ from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
 class RemovalExperiment(ReplicatedExperiment):
     """Newton steps on a perturbed objective, compared with its exact minimizer."""
 
-    stacked, single, first, sources = False, False, False, 1
+    stacked, single, sources = False, False, 1
 
     def __init__(self, setting: AuditSetting, protocol: CertifiedRemoval) -> None:
         """Solve for the target and execute the protocol once."""

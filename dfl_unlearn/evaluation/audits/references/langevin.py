@@ -48,7 +48,7 @@ from dfl_unlearn.unlearning.protocols.baselines.langevin import Langevin, Langev
 class LangevinExperiment:
     """Private training with unlearning, compared with training on the retain set."""
 
-    stacked, single, first, sources = True, False, False, 1
+    stacked, single, sources = True, False, 1
 
     def __init__(
         self, setting: AuditSetting, protocol: DpGossipBaseline | Langevin
