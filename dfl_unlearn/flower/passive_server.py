@@ -48,11 +48,8 @@ def run_server_app(peers: FlowerPeers, *, log: bool) -> None:
     onlooker.end_round()
     if not any(peers.trained):
         raise AppError(
-            peers.failures[0]
-            if peers.failures
-            else "app: must train at some peer, got a server that ended before any "
-            "did; raise its number of rounds or its fraction of clients that "
-            "train"
+            "app: must train at some peer, got a server that ended before any did; "
+            "raise its number of rounds or its fraction of clients that train"
         )
 
 

@@ -10,7 +10,6 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
 from flwr.app import ArrayRecord, Context, RecordDict
 
@@ -77,7 +76,6 @@ class AppRunSetup:
         schedule: The topology of each round.
         seed: Seed of the app's random generators.
         secret: As in ``RngTree``.
-        on_error: Whether a failure of the client ends the run.
         absent: Peers without data, at which the app is never called.
     """
 
@@ -85,7 +83,6 @@ class AppRunSetup:
     schedule: TopologySchedule
     seed: int
     secret: bytes | None = field(default=None, repr=False)
-    on_error: Literal["raise", "relay"]
     absent: frozenset[int] = frozenset()
 
     def without(self, absent: Iterable[int | str]) -> "AppRunSetup":
@@ -111,7 +108,6 @@ class FlowerPeers:
         evaluated: Evaluation metrics per round and peer, after the averaging.
         answers: Trained rows and metrics of the current round.
         past: The rows after every round; None if not requested or too large.
-        failures: Errors that the run continued after.
         repeatable: Whether a repeated call gave the same reply; None until tested.
         on_round: Callback that receives the number and metrics of each finished round.
     """
@@ -127,7 +123,6 @@ class FlowerPeers:
         self.evaluated: list[dict[int, Figures]] = []
         self.answers: dict[int, tuple[Rows, Figures]] = {}
         self.past: list[Rows] | None = [] if keep_rounds else None
-        self.failures: list[str] = []
         self.repeatable: bool | None = None
         self.on_round: Callable[[int, Mapping[int, Figures]], None] | None = None
         self._not_finite: set[str] = set()  # metrics that were warned about
@@ -251,17 +246,6 @@ class FlowerPeers:
         client = self.setup.app.client
         if order.kind == "evaluate" and not _compat.has_handler(client, order.kind):
             return None
-        try:
-            return self._call(order, context)
-        except AppError as error:
-            if self.setup.on_error == "raise":
-                raise
-            if not self.failures:
-                _LOG.warning("%s (the run continues without this reply)", error)
-            self.failures.append(str(error))
-            return None
-
-    def _call(self, order: Instruction, context: Context) -> RecordDict:
         content, peer = copy_records(order.records), order.peer
         if order.slot is not None:
             own = self.models.arrays(peer)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -35,7 +35,6 @@ def run_app(
     peers: int | None = None,
     seed: int | None = None,
     absent: Iterable[int | str] = (),
-    on_error: Literal["raise", "relay"] = "raise",
     keep_rounds: bool = False,
     progress: bool = True,
     flower_log: bool = False,
@@ -68,8 +67,6 @@ def run_app(
             the server follows seed 0 and the clients a secret, since they may draw
             privacy noise. Two calls then differ if the clients draw anything.
         absent: Peers that hold no data and only relay models.
-        on_error: With ``relay``, a peer whose client fails only relays models in that
-            round.
         keep_rounds: Store the models of every round if they fit in a quarter of the
             free memory, which saves ``without`` one of its two trainings.
         progress: Whether to show the progress of long runs.
@@ -98,13 +95,10 @@ def run_app(
     secret = RngTree.of(seed).secret
     seed = 0 if seed is None else seed
     validate.integer(seed=seed, at_least=0)
-    validate.one_of(("raise", "relay"), on_error=on_error)
     validate.of_type(Mapping, run_config=run_config or {})
     loaded = load_app(app, run_config or {}, settings)
     schedule = loaded.schedule(topology, peers, seed=seed)
-    setup = AppRunSetup(
-        app=loaded, schedule=schedule, seed=seed, secret=secret, on_error=on_error
-    )
+    setup = AppRunSetup(app=loaded, schedule=schedule, seed=seed, secret=secret)
     group = FlowerPeers(setup.without(absent), keep_rounds=keep_rounds)
     with _show_progress(group, "training" if progress else "", loaded.rounds):
         run_server_app(group, log=flower_log)
@@ -120,7 +114,6 @@ class AppNetwork:
         setup: The app, topology, seed and excluded data.
         trained: The app's training metrics, per round and peer.
         evaluated: Its evaluation metrics after each round's averaging, per peer.
-        failures: Error messages collected under ``on_error="relay"``.
 
     Example:
         >>> from dfl_unlearn import AppNetwork
@@ -132,7 +125,6 @@ class AppNetwork:
         """Wrap trained peers."""
         self._peers, self._progress, self.setup = peers, progress, peers.setup
         self.trained, self.evaluated = peers.trained, peers.evaluated
-        self.failures = peers.failures
 
     def __repr__(self) -> str:
         """Return a one-line summary of app, topology and size."""

@@ -81,11 +81,10 @@ def test_an_audit_is_printed_kept_and_reported(runs, capsys):
 @pytest.mark.long
 def test_one_document_for_programs_and_a_request_by_its_id(runs, capsys):
     words = ("audit", "small", "--runs", runs, "--replicas", 40, "--json")
-    assert call(*words, "--statistic", "residual", "--request", "r0") == 0
+    assert call(*words, "--request", "r0") == 0
     found = json.loads(capsys.readouterr().out)
     (audit,) = found["audits"]
     assert audit["use"] == "newton-fisher"
-    assert audit["statistic"] == "residual (split half)"
     assert audit["verdict"] in ("consistent", "powerless", "invalid")
     assert call(*words, "--request", "r9") == 2
     assert "--request: must be one of r0, got 'r9'" in capsys.readouterr().err

@@ -150,7 +150,6 @@ def test_a_damaged_folder_is_named(change, tmp_path):
         ({}, ["seed=two"], "got the string 'two'"),
         ({}, ["--forget-peer", "4"], "got 4"),
         ({}, ["--topology", "rnig"], "'ring'"),
-        ({}, ["--on-error", "skip"], "raise, relay"),
     ],
 )
 def test_bad_input_is_said_and_leaves_nothing(

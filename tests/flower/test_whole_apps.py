@@ -213,19 +213,16 @@ def test_hidden_state_is_found_at_once_or_when_influence_is_measured(alike, capl
 
 
 @both_styles
-def test_an_app_that_raises_is_named_or_relays(app):
+def test_an_app_that_raises_is_named(app):
     failing = app(lambda x, peer, config: x + 1 / (peer - 2))
     words = r"peer 2 in round 1, got ZeroDivisionError.*test_whole_apps.py, line \d+"
     with pytest.raises(errors.AppError, match=words):
         run_app(failing, peers=4)
-    relayed = run_app(failing, peers=4, on_error="relay")
-    assert len(relayed.failures) == 2
-    assert (relayed.rows == run_app(failing, peers=4, absent=[2]).rows).all()
 
 
 def test_a_client_needs_no_evaluation():
     network = run_app((client(evaluates=False), server()), peers=3)
-    assert (network.rounds, network.own(), network.failures) == (2, {}, [])
+    assert (network.rounds, network.own()) == (2, {})
 
 
 @pytest.mark.parametrize(
@@ -233,7 +230,7 @@ def test_a_client_needs_no_evaluation():
     [
         (new_app(lambda x, *_: x + np.nan), {}, "must be finite.*in round 1"),
         (old_app(lambda x, *_: np.ones(2)), {}, r"shape \(1,\), got \(2,\) from peer"),
-        (new_app(lambda *_: sys.exit(1)), {"on_error": "relay"}, "got SystemExit"),
+        (new_app(lambda *_: sys.exit(1)), {}, "got SystemExit"),
         (new_app(rounds=0), {}, "ended before any did"),
         ((client(), server(no=1)), {}, "server must run to the end, got TypeError"),
         ((client(), server(start=[np.arange(2)])), {}, "must hold floating-point"),

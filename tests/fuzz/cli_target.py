@@ -99,7 +99,6 @@ _OPTIONS = {
     "audit": (
         "--replicas",
         "--gamma",
-        "--statistic",
         "--request",
         *_COMMON,
     ),
@@ -147,7 +146,6 @@ _LIKELY = {
     "--figures": ("png", "svg", "png,svg", "gif", "pdf"),
     "--replicas": ("2", "4", "0"),
     "--gamma": ("0.05", "0", "1"),
-    "--statistic": ("auto", "loss", "x"),
     "--engine": ("inline", "auto", "x"),
     "--workers": ("0", "1", "2"),
     "--name": ("demo", "a" * 64),

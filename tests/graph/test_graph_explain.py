@@ -6,15 +6,12 @@ import torch
 from small_graphs import made_of, trained
 
 from dfl_unlearn.graph.data import Surroundings
-from dfl_unlearn.graph.evidence.edit_distance import (
-    node_aligned_edit_distance,
-    normalized_aligned_distance,
-)
 from dfl_unlearn.graph.evidence.gradient_attribution import (
     Explanation,
     explain,
     heat_of,
 )
+from dfl_unlearn.graph.evidence.retraining_distance import edit_distance
 from dfl_unlearn.graph.evidence.surrogate_trees import (
     fit_surrogate_tree,
     nodes_for_tree_fit,
@@ -136,10 +133,10 @@ def of(*edges, anchor=0):
 
 def test_the_anchored_distance_counts_what_is_not_shared():
     one = of((0, 1), (1, 2), (2, 3))
-    assert node_aligned_edit_distance(one, one) == 0
-    assert node_aligned_edit_distance(one, of((0, 1), (1, 2), (1, 3))) == 2
-    assert node_aligned_edit_distance(one, of((0, 1), (1, 2), (2, 3), (3, 4))) == 2
-    assert normalized_aligned_distance(one, of(anchor=9)) == 1
+    assert edit_distance(one, one) == 0
+    assert edit_distance(one, of((0, 1), (1, 2), (1, 3))) == 2 / 14
+    assert edit_distance(one, of((0, 1), (1, 2), (2, 3), (3, 4))) == 2 / 16
+    assert edit_distance(one, of(anchor=9)) == 1
 
 
 def test_equal_predictions_give_equal_rules():

@@ -24,7 +24,7 @@ def test_every_node_has_one_peer_and_sizes_are_alike(method):
     graph = load_graph("lesmis")
     parts = partition_graph(graph, 4, method, seed=3)
     sizes = np.bincount(parts.owner, minlength=4)
-    assert sizes.sum() == parts.classes().sum() == graph.n
+    assert sizes.sum() == graph.n
     assert sizes.max() <= np.ceil(1.3 * graph.n / 4)
     again = partition_graph(graph, 4, method, seed=3)
     assert np.array_equal(parts.owner, again.owner)

@@ -73,7 +73,7 @@ def audit_noise_std(
         phase("auditing"),
     ):
         worlds = build_audit_experiment(setting, protocol)
-        target, claim = worlds.target.rows, worlds.claim
+        target, claim = worlds.target, worlds.claim
         count = (
             math.ceil(_required_sample_size(worlds.sources, gamma) / target.shape[1])
             + 1
@@ -124,7 +124,7 @@ def release_for_two_requests(
 
     Returns the noise of both releases divided by each row's scale, ``(R, N, P)`` each.
     """
-    target = worlds.target.rows
+    target = worlds.target
     request = worlds.setting.request
     other = replace(request, request_id=f"{request.request_id}-again"[-64:])
     again = build_audit_experiment(replace(worlds.setting, request=other), protocol)

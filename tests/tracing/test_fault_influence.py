@@ -7,6 +7,7 @@ import pytest
 import torch
 from networks import blobs
 from oracles import faults as oracle
+from recorded_norms import with_norms
 
 from dfl_unlearn import load_topology
 from dfl_unlearn.data.forget import ForgetRequest
@@ -193,11 +194,7 @@ def test_norms_of_a_round_without_work_move_nothing(form):
 
     def bound(norms):
         return influence_trace(
-            run.record,
-            run.topology,
-            SOURCE,
-            gradient_norms=norms,
-            mixing=mixing_of(run),
+            with_norms(run.record, norms), run.topology, SOURCE, mixing=mixing_of(run)
         ).norms
 
     np.testing.assert_array_equal(bound(np.ones(ROUNDS)), bound(works.astype(float)))

@@ -8,6 +8,7 @@ import pytest
 import torch
 from networks import blobs, full_batch, path4, r4_data, r4_request, ridge, ring_and_star
 from oracles.training import track, train
+from recorded_norms import with_norms
 from scipy.stats import spearmanr
 from topology_formulas import first_contact
 from torch import nn
@@ -105,9 +106,7 @@ def test_r4_leave_out_and_the_bound_are_as_known():
     left = leave_out(run, request)
     moved = (run.state.params - left.state.params).norm(dim=1)
     np.testing.assert_allclose(moved, LEAVE_OUT, atol=5e-11)
-    bound = influence_trace(
-        run.record, run.topology, 2, gradient_norms=forget_norms(run)
-    )
+    bound = influence_trace(with_norms(run.record, forget_norms(run)), run.topology, 2)
     np.testing.assert_allclose(bound.norms[-1], BOUND, atol=5e-11)
     exact = track_influence(run, request).norms
     assert (bound.norms * (1 + 1e-12) >= exact).all()

@@ -3,6 +3,7 @@ import numpy as np
 import pytest
 from networks import full_batch, path4, r4_data, ridge
 from oracles.networks import r4
+from recorded_norms import with_norms
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.engine.record.plan import RecordPlan
@@ -50,7 +51,7 @@ def test_the_bound_on_r4_is_the_known_one():
         gradient = np.einsum("ijp,ij->ip", inputs, error) / 3 + 0.1 * x
         x = w @ x - 0.1 * gradient
     record = record_of(path4(), 25, form="cta", decay=0.1, beta=1.5, rate=0.1)
-    trace = influence_trace(record, path4(), 2, gradient_norms=np.array(norms))
+    trace = influence_trace(with_norms(record, np.array(norms)), path4(), 2)
     known = [0.1084003554, 0.1244899054, 0.1569689541, 0.1402919844]
     np.testing.assert_allclose(trace.norms[-1], known, atol=5e-11)
     exact = [0.057298888, 0.0701341092, 0.0992697244, 0.0811673726]
@@ -60,7 +61,7 @@ def test_the_bound_on_r4_is_the_known_one():
 def test_a_ring_with_a_unit_source_every_round():
     """A ring of six, form atc, l2 = 0: three products with the dense W."""
     ring = Topology.from_graph(nx.cycle_graph(6))
-    trace = influence_trace(record_of(ring, 3), ring, 0, gradient_norms=np.ones(3))
+    trace = influence_trace(with_norms(record_of(ring, 3), np.ones(3)), ring, 0)
     expected = [0.925926, 0.777778, 0.222222, 0.074074, 0.222222, 0.777778]
     np.testing.assert_allclose(trace.norms[2], expected, atol=5e-7)
     np.testing.assert_allclose(trace.effective_spread()[2], 4.663504, atol=5e-7)
@@ -86,7 +87,7 @@ def test_mean_powers_of_a_path(rounds, expected):
 def test_influence_is_exactly_zero_outside_the_light_cone(form, first):
     """The first rounds at which peer 2 can have moved each of a path of four."""
     record = record_of(path4(), 5, form=form, beta=0.5, rate=0.1)
-    trace = influence_trace(record, path4(), 2, gradient_norms=np.ones(5))
+    trace = influence_trace(with_norms(record, np.ones(5)), path4(), 2)
     reached = (trace.norms > 0).argmax(axis=0) + 1
     np.testing.assert_array_equal(reached, first)
 
@@ -115,17 +116,17 @@ def test_momentum_falls_back_to_the_mixing_power():
 
 def test_the_bound_is_flagged_where_it_grows():
     record = record_of(path4(), 5, beta=40.0, rate=0.1)
-    trace = influence_trace(record, path4(), 0, gradient_norms=np.ones(5))
+    trace = influence_trace(with_norms(record, np.ones(5)), path4(), 0)
     assert trace.vacuous.all()
     assert not influence_trace(
-        record_of(path4(), 5, beta=1.0, rate=0.1), path4(), 0, gradient_norms=np.ones(5)
+        with_norms(record_of(path4(), 5, beta=1.0, rate=0.1), np.ones(5)), path4(), 0
     ).vacuous.any()
 
 
 @pytest.mark.filterwarnings("error")
 def test_a_bound_may_grow_beyond_all_numbers_in_silence():
     record = record_of(path4(), 400, beta=400.0, rate=0.1)
-    trace = influence_trace(record, path4(), 0, gradient_norms=np.ones(400))
+    trace = influence_trace(with_norms(record, np.ones(400)), path4(), 0)
     assert np.isinf(trace.norms[-1]).all()
 
 
@@ -147,7 +148,7 @@ def test_shares_sum_to_one_and_hops_average_them():
 def test_iterations_without_a_bound_are_refused(fields, reason):
     with pytest.raises(UnsupportedRequestError, match=reason):
         influence_trace(
-            record_of(path4(), 3, **fields), path4(), 0, gradient_norms=np.ones(3)
+            with_norms(record_of(path4(), 3, **fields), np.ones(3)), path4(), 0
         )
 
 

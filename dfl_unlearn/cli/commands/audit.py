@@ -46,13 +46,6 @@ def audit(
             help="Probability that a lower bound exceeds the true epsilon or mu."
         ),
     ] = 1e-3,
-    statistic: Annotated[
-        str,
-        typer.Option(
-            metavar="auto|projection|residual|distance|loss",
-            help="Test statistic of the distinguisher; auto tries all.",
-        ),
-    ] = "auto",
     request: Annotated[
         str | None, typer.Option(metavar="ID", help="Audit only this request, e.g. r0.")
     ] = None,
@@ -82,12 +75,8 @@ def audit(
     else:
         trained = load_run(find_run_folder(source))
     assert trained.folder is not None
-    found = run_audits(
-        auditable_outcomes(load_run(trained.folder), request),
-        replicas=replicas,
-        gamma=gamma,
-        statistic=statistic,
-    )
+    outcomes = auditable_outcomes(load_run(trained.folder), request)
+    found = run_audits(outcomes, replicas=replicas, gamma=gamma)
     if common.as_json:
         print_json({"folder": str(trained.folder), "audits": found})
     else:

@@ -55,13 +55,6 @@ def flower(
         ),
     ] = None,
     seed: Seed = None,
-    on_error: Annotated[
-        str,
-        typer.Option(
-            metavar="raise|relay",
-            help="If a peer fails: raise an error, or let the peer relay models.",
-        ),
-    ] = "raise",
     flower_log: Annotated[
         bool, typer.Option("--flower-log", help="Show Flower's own log.")
     ] = False,
@@ -101,7 +94,6 @@ def flower(
             app,
             schedule,
             seed=seed,
-            on_error=on_error,
             keep_rounds=source is not None,
             progress=not common.quiet,
             flower_log=flower_log,

@@ -121,23 +121,14 @@ class ResultsTable:
         return table
 
     @classmethod
-    def concat(
-        cls, tables: "Iterable[ResultsTable] | Mapping[str, ResultsTable]"
-    ) -> "ResultsTable":
-        """Concatenate tables in order; a mapping's keys become the rows' ``case``."""
-        parts = list(tables.values() if isinstance(tables, Mapping) else tables)
+    def concat(cls, tables: "Iterable[ResultsTable]") -> "ResultsTable":
+        """Concatenate tables in order."""
+        parts = list(tables)
         refuted = tuple(text for table in parts for text in table.refutations)
         notes = tuple(dict.fromkeys(note for table in parts for note in table.notes))
         named = frozenset(name for table in parts for name in table.named)
-        if not isinstance(tables, Mapping):
-            rows = (dict(row) for table in parts for row in table.rows)
-            return cls._from_validated(rows, refuted, notes, named)
-        cases = (
-            {**row, "case": name}
-            for name, table in tables.items()
-            for row in table.rows
-        )
-        return cls(rows=tuple(cases), refutations=refuted, notes=notes, named=named)
+        rows = (dict(row) for table in parts for row in table.rows)
+        return cls._from_validated(rows, refuted, notes, named)
 
     def __len__(self) -> int:
         """Number of rows."""

@@ -14,7 +14,7 @@ Nor do our private names, or what our models and layers derive; see ``given_part
 import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import Field, fields, is_dataclass
 from functools import cached_property, partial
@@ -54,14 +54,12 @@ _NO_EFFECT = {  # on a measured value, beyond what ``data_identifiers`` yields
 }
 
 
-def source_digest(
-    value: object, *, weights: bool = True, digester: "MakeDigester | None" = None
-) -> str:
+def source_digest(value: object, *, weights: bool = True) -> str:
     """Return 16 hex digits; without ``weights``, parameters count by shape only."""
     entry = getattr(value, "__wrapped__", value)
     defined = isinstance(entry, type | FunctionType)
     package = _top_package(entry.__module__) if defined else ""
-    return (digester or Digester)(package, weights).digest(value)[:16]
+    return Digester(package, weights).digest(value)[:16]
 
 
 def _top_package(module: object) -> str:
@@ -100,8 +98,6 @@ def data_identifiers(data: PeerData) -> Iterator[object]:
 
 class Digester:
     """Hashes values recursively; ``package`` is user code even if it is installed."""
-
-    reads_sparse_arrays = True
 
     def __init__(self, package: str, weights: bool) -> None:
         """Start without known values."""
@@ -176,7 +172,7 @@ class Digester:
             yield value.__name__
         elif isinstance(value, Tensor | np.ndarray):
             yield from self._array_parts(value)
-        elif issparse(value) and self.reads_sparse_arrays:
+        elif issparse(value):
             rows = value.tocsr()
             yield from (rows.shape, rows.indptr, rows.indices, rows.data)
         elif isinstance(value, Topology):
@@ -317,9 +313,6 @@ class _DataDigester(Digester):
     def _object_parts(self, value: Any) -> Iterator[object]:
         is_record = is_ours(value) and is_dataclass(value)
         return self.field_parts(value) if is_record else super()._object_parts(value)
-
-
-MakeDigester = Callable[[str, bool], Digester]
 
 
 def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:

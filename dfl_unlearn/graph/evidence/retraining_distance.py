@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 from scipy.sparse.csgraph import connected_components
 
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.graph.evidence.edit_distance import normalized_aligned_distance
+from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 from dfl_unlearn.graph.evidence.outputs_and_explanations import Array, ModelEvidence
 
 MEASURES = {
@@ -113,9 +113,7 @@ def _distance_functions(references: list[ModelEvidence]) -> dict[str, Distance]:
 
     def explained(one: ModelEvidence, other: ModelEvidence) -> float:
         pairs = list(zip(one.explanations, other.explanations, strict=True))
-        return float(
-            np.mean([normalized_aligned_distance(*pair) for pair in pairs] or [0.0])
-        )
+        return float(np.mean([edit_distance(*pair) for pair in pairs] or [0.0]))
 
     return {
         "heat-shift": lambda one, other: float(np.abs(one.heat - other.heat).sum() / 2),
@@ -222,3 +220,12 @@ def memory_of(
     total = max(float(variances.sum()), 1e-24)
     freedom = (len(sums) - 1) * total**2 / max(float((variances**2).sum()), 1e-48)
     return of_numbers(surer @ weights, math.sqrt(total)), freedom
+
+
+def edit_distance(one: Explanation, other: Explanation) -> float:
+    """Return the share of nodes and edges that two explanations do not have in common.
+
+    Explanations of one node share their node indices, so this takes linear time.
+    """
+    apart = len(one.nodes ^ other.nodes) + len(one.edges ^ other.edges)
+    return apart / sum(len(e.nodes) + len(e.edges) for e in (one, other))

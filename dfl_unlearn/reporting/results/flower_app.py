@@ -328,8 +328,6 @@ def _run_caveats(network: "AppNetwork") -> Iterator[str]:
             "The app gave two different replies to the same message. Runs are not "
             "reproducible, and the measured influence includes random variation."
         )
-    if failures := network.failures:
-        yield f"Messages without a reply: {len(failures)}. The first: {failures[0]}."
     if setup.absent:
         yield f"Peers without data: {', '.join(map(str, sorted(setup.absent)))}."
     if setup.schedule is not topology:

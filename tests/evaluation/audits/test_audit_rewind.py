@@ -114,7 +114,7 @@ def test_the_noise_alone_can_be_measured(run):
 def test_from_the_target_the_protocol_ends_at_the_target(run):
     worlds = RewindExperiment(AuditSetting.of(run, REQUEST), AtPeer(method=METHOD))
     silent = ZeroNoiseTree("audit/0/x")
-    target = worlds.target.rows
+    target = worlds.target
     torch.testing.assert_close(
         worlds.models_at_release(target, silent), target, rtol=1e-12, atol=1e-14
     )
@@ -133,7 +133,7 @@ def test_the_reference_never_saw_the_forgotten_rows(run):
         RewindExperiment(AuditSetting.of(one, REQUEST), AtPeer(method=METHOD))
         for one in (run, other)
     )
-    assert torch.equal(first.target.rows, second.target.rows)
+    assert torch.equal(first.target, second.target)
     assert not torch.equal(first.before(), second.before())
 
 

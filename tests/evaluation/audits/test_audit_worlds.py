@@ -78,7 +78,7 @@ def test_from_the_target_the_protocol_is_its_certifier(name, dtype):
         local = LocalSteps(batch_size=3, learning_rate=0.3)
         run = l6_run(dtype=dtype, local=local)
     worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
-    target = worlds.target.rows
+    target = worlds.target
     tree = TheirNoise("audit/0/x")
     theirs = worlds.unlearned(target, tree)
     ours = worlds.noised_release(target[None], worlds.claim.noise_std, [tree])[0]
@@ -103,8 +103,7 @@ def test_kept_rows_and_targets_are_those_of_the_oracles(normalization):
     found = minimizer_or_fixed_point(
         overwrite_forget_set(run, request), kept, stacked=False
     )
-    np.testing.assert_allclose(found.rows[3], expected, atol=1e-10)
-    assert found.slack < 1e-14
+    np.testing.assert_allclose(found[3], expected, atol=1e-10)
     if normalization == "local_mean":
         stack = minimizer_or_fixed_point(
             overwrite_forget_set(run, request), kept, stacked=True
@@ -115,7 +114,7 @@ def test_kept_rows_and_targets_are_those_of_the_oracles(normalization):
             [-0.2725194388, -0.1882173995],
             [-0.2826916963, -0.1768193626],
         ]
-        np.testing.assert_allclose(stack.rows, rows, atol=1e-10)
+        np.testing.assert_allclose(stack, rows, atol=1e-10)
 
 
 def test_targets_of_large_models_come_without_dense_matrices(monkeypatch):
@@ -129,7 +128,7 @@ def test_targets_of_large_models_come_without_dense_matrices(monkeypatch):
                 1,
             )
             sparse = minimizer_or_fixed_point(run, kept, stacked=stacked)
-        torch.testing.assert_close(sparse.rows, dense.rows, rtol=0, atol=1e-10)
+        torch.testing.assert_close(sparse, dense, rtol=0, atol=1e-10)
 
 
 def test_of_a_whole_peer_and_of_several_owners_the_rows_are_the_same():
@@ -175,5 +174,5 @@ def test_what_claims_nothing_or_has_no_target_is_refused():
 def test_a_token_is_seen_at_some_of_its_hops():
     worlds = build_audit_experiment(AuditSetting.of(l6_run(), REQUEST), RrDu(hops=40))
     tree = RngTree("audit/0/y")
-    path = worlds.unlearned(worlds.target.rows, tree)
+    path = worlds.unlearned(worlds.target, tree)
     assert path.shape == (12, 4)

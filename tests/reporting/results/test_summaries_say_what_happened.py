@@ -141,7 +141,7 @@ def test_a_named_attack_is_printed_without_a_reference_and_says_so():
     of_run = dfl.evaluate(outcome.as_run(), "mia-loss-auc", request=outcome.request)
     named = dfl.evaluate(outcome, "mia-loss-auc")
     value = named.filter(world="after", peer=-1).rows[0]["value"]
-    for table in of_run, named.filter(peer=-1), type(named).concat({"a": named}):
+    for table in of_run, named.filter(peer=-1), type(named).concat([named]):
         assert f"{value:.4f}" in str(table)
         assert "no reference" in str(table)
     unnamed = dfl.evaluate(outcome).filter(metric="mia-loss-auc")

@@ -75,7 +75,7 @@ class RemovalExperiment(ReplicatedExperiment):
 
     def shift(self, rows: Tensor) -> float:
         """Return the largest gradient norm."""
-        return float((rows - self.target.rows).norm(dim=1).max())
+        return float((rows - self.target).norm(dim=1).max())
 
     def _target_minus_gradient(self, rows: Tensor) -> Tensor:
-        return self.target.rows[0] - torch.stack([self._kept.gradient(x) for x in rows])
+        return self.target[0] - torch.stack([self._kept.gradient(x) for x in rows])

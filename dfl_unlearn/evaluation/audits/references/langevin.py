@@ -26,10 +26,7 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     audits,
     in_float64,
 )
-from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
-    ExactTarget,
-    retain_set_of,
-)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -95,9 +92,7 @@ class LangevinExperiment:
         seen = replace(exact.run, model=self._model)
         self._seen = retrain_replicas_from_scratch(seen, [still]).params[0]
         self._still = self._run_protocol(exact, rounds, self._seen, still).state.params
-        self.target = ExactTarget(
-            rows=self._train_on_retain_set(exact, 1.0, [still])[0], slack=0.0
-        )
+        self.target = self._train_on_retain_set(exact, 1.0, [still])[0]
 
     def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
@@ -122,7 +117,7 @@ class LangevinExperiment:
         never = self._train_on_retain_set(
             self.setting, noise_std / self._noise_std, trees
         )
-        return never + (starts - self.target.rows)
+        return never + (starts - self.target)
 
     def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noise-free result, or the models plus one round's noise."""
@@ -140,7 +135,7 @@ class LangevinExperiment:
 
     def shift(self, rows: Tensor) -> float:
         """Return the stacked distance, rescaled to the noise of one round."""
-        return float((rows - self.target.rows).norm()) / self._unit
+        return float((rows - self.target).norm()) / self._unit
 
     def _run_protocol(
         self, setting: AuditSetting, rounds: int, params: Tensor, tree: RngTree

@@ -103,7 +103,7 @@ class NewtonExperiment(ReplicatedExperiment):
 
     def shift(self, rows: Tensor) -> float:
         """Return the largest distance of a peer's model from the target."""
-        return float((rows - self.target.rows).norm(dim=1).max())
+        return float((rows - self.target).norm(dim=1).max())
 
 
 @audits.register("one-shot-newton")

@@ -19,10 +19,7 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     run_once_for_guarantee,
 )
 from dfl_unlearn.evaluation.audits.references.replica_cache import trained_replicas
-from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
-    ExactTarget,
-    retain_set_of,
-)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.independent_trainings import (
     continue_replicas,
@@ -53,7 +50,7 @@ class NoisyFineTuneExperiment:
             )
             rows = self.uncorrected(self._to_ball_units(again.params))[0]
             rows = rows * (self._ball.radius / rows.norm(dim=1)).clamp_max(1)[:, None]
-        self.target = ExactTarget(rows=rows, slack=0.0)
+        self.target = rows
 
     def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
@@ -96,7 +93,7 @@ class NoisyFineTuneExperiment:
 
     def shift(self, rows: Tensor) -> float:
         """Return the joint distance of all models with independent noise."""
-        return float((rows - self.target.rows)[: self.sources].norm())
+        return float((rows - self.target)[: self.sources].norm())
 
     def _run_protocol(
         self, setting: AuditSetting, rounds: int | None, params: Tensor, tree: RngTree

@@ -19,7 +19,6 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     unsupported_protocol_error,
 )
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
-    ExactTarget,
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
@@ -81,7 +80,7 @@ class OutputPerturbation(ReplicatedExperiment):
         self.claim = run_once_for_guarantee(setting, protocol)
         self._solve = target or partial(_exact_target, stacked=False)
         rows = self._target_on(setting.without, setting.kept)
-        self.target = ExactTarget(rows=rows, slack=0.0)
+        self.target = rows
 
     def before(self) -> Tensor:
         """Return the target on all data, ``(N, P)`` float64."""
@@ -110,7 +109,7 @@ class OutputPerturbation(ReplicatedExperiment):
 
     def shift(self, rows: Tensor) -> float:
         """Return the distance from the target that the sensitivity bounds."""
-        distances = (rows - self.target.rows).norm(dim=1)
+        distances = (rows - self.target).norm(dim=1)
         return float(distances.norm() if self.stacked else distances.max())
 
     def _target_on(self, run: TrainedRun, data: PeerData) -> Tensor:
@@ -143,4 +142,4 @@ def fine_tune_experiment(
 
 
 def _exact_target(run: TrainedRun, data: PeerData, *, stacked: bool) -> Tensor:
-    return minimizer_or_fixed_point(run, data, stacked=stacked).rows
+    return minimizer_or_fixed_point(run, data, stacked=stacked)

@@ -25,10 +25,7 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
 from dfl_unlearn.evaluation.audits.references.output_perturbation import (
     OutputPerturbation,
 )
-from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
-    ExactTarget,
-    retain_set_of,
-)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -64,7 +61,7 @@ class RewindExperiment(OutputPerturbation):
         without = self._exact.without
         unseen = retain_set_of(without, setting.request)
         self._never = _retrain_on_current_data(replace(without, data=unseen))
-        self.target = ExactTarget(rows=self._never.state.params, slack=0.0)
+        self.target = self._never.state.params
 
     def trained(self, trees: Sequence[RngTree]) -> Tensor:
         """Return the same trained models for each replica: training is not random."""
@@ -85,7 +82,7 @@ class RewindExperiment(OutputPerturbation):
         """
         view = setting.view(params, tree)
         past = self._seen[setting.run.config.dtype]
-        if torch.equal(params.double(), self.target.rows):
+        if torch.equal(params.double(), self.target):
             past = self._never
         view = replace(view, record=past.record)
         outcome = self.protocol.unlearn(view, setting.request, tree)

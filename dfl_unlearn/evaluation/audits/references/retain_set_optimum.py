@@ -8,7 +8,7 @@ early show up as a difference.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -32,17 +32,6 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
 _LARGEST_DENSE = 1000
 _MOST_STEPS = 100
 _NEGLIGIBLE_STEP = 1e-10  # relative to the solution
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class ExactTarget:
-    """A numerical solution for the target, with its error bound.
-
-    ``rows`` is ``(N, P)`` float64; stacked, it is within ``slack`` of the true target.
-    """
-
-    rows: Tensor
-    slack: float
 
 
 def retain_set_of(run: TrainedRun, request: ResolvedRequest) -> PeerData:
@@ -79,8 +68,8 @@ def overwrite_forget_set(run: TrainedRun, request: ResolvedRequest) -> TrainedRu
 
 def minimizer_or_fixed_point(
     run: TrainedRun, data: PeerData, *, stacked: bool
-) -> ExactTarget:
-    """Return the exact target of a run's training on ``data``.
+) -> Tensor:
+    """Return the exact target of a run's training on ``data``, ``(N, P)`` float64.
 
     With ``stacked``, each peer has its own target, the fixed point of D-SGD. Otherwise
     all peers have the minimizer of the global objective.
@@ -102,11 +91,10 @@ def minimizer_or_fixed_point(
         )
     else:
         theta = newton_minimize(objective, start, target=1e-13, most_steps=50).theta
-    slack = float(objective.gradient(theta).norm()) / model.l2
-    return ExactTarget(rows=theta.expand(n, -1).clone(), slack=slack)
+    return theta.expand(n, -1).clone()
 
 
-def _solve_fixed_point(run: TrainedRun, data: PeerData) -> ExactTarget:
+def _solve_fixed_point(run: TrainedRun, data: PeerData) -> Tensor:
     """Return the stacked fixed point of training."""
     equation, n, size = FixedPointEquation(run, data), data.n, run.model.size
     start = torch.zeros((n, size), dtype=torch.float64)
@@ -116,13 +104,10 @@ def _solve_fixed_point(run: TrainedRun, data: PeerData) -> ExactTarget:
             lambda x: _fixed_point_jacobian(run, data, x.view(n, size)),
             start.reshape(-1),
         )
-        rows = flat.view(n, size)
-    else:
-        rows = newton_solve_fixed_point(
-            equation, start, target=1e-13, most_steps=50, tolerance=1e-8
-        ).state
-    slack = float(equation.residual(rows).norm()) / equation.contraction
-    return ExactTarget(rows=rows, slack=slack)
+        return flat.view(n, size)
+    return newton_solve_fixed_point(
+        equation, start, target=1e-13, most_steps=50, tolerance=1e-8
+    ).state
 
 
 def _fixed_point_jacobian(run: TrainedRun, data: PeerData, rows: Tensor) -> Tensor:

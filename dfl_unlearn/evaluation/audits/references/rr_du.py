@@ -159,7 +159,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
     def shift(self, rows: Tensor) -> float:
         """Return the distance of the clipped starting point from the clipped target."""
         clipped = self._start.clipped
-        return float((clipped(rows[0]) - clipped(self.target.rows[0])).norm())
+        return float((clipped(rows[0]) - clipped(self.target[0])).norm())
 
 
 class _TokenPathRecorder:
