@@ -53,15 +53,9 @@ def test_exact_influence_shows_its_replay(run, slow_phases, capsys):
     )
 
 
-def test_an_audit_shows_its_stages_unless_a_callback_does(run, slow_phases, capsys):
+def test_an_audit_shows_its_stages(run, slow_phases, capsys):
     audit_noise_std(run, REQUEST, "newton-fisher", replicas=2)
     assert "auditing > second release: 1 of 2 replicas" in capsys.readouterr().err
-    told = []
-    audit_noise_std(
-        run, REQUEST, "newton-fisher", replicas=2, progress=lambda *a: told.append(a)
-    )
-    assert ("second release", 1, 2) in told
-    assert not capsys.readouterr().err
 
 
 def test_a_sweep_shows_the_metrics_of_its_cases(slow_phases, capsys, tmp_path):

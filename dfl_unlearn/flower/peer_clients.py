@@ -246,6 +246,9 @@ class FlowerPeers:
         client = self.setup.app.client
         if order.kind == "evaluate" and not _compat.has_handler(client, order.kind):
             return None
+        return self._call(order, context)
+
+    def _call(self, order: Instruction, context: Context) -> RecordDict:
         content, peer = copy_records(order.records), order.peer
         if order.slot is not None:
             own = self.models.arrays(peer)

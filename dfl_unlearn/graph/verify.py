@@ -60,22 +60,10 @@ from dfl_unlearn.unlearning.contracts import LocalOutcome, Outcome
 
 Label = Literal["forgotten", "partial", "residual", "diverged", "inconclusive"]
 
-
-@dataclass(frozen=True, kw_only=True)
-class Thresholds:
-    """Thresholds of the verdict.
-
-    Attributes:
-        confidence: Confidence level of a reference's distance, for tau.
-        residual: Progress of at most this is ``residual``.
-        diverged: Progress below this is ``diverged``.
-        utility: Smallest drop in test accuracy that is flagged.
-    """
-
-    confidence: float = 0.99
-    residual: float = 0.25
-    diverged: float = -0.5
-    utility: float = 0.02
+_CONFIDENCE = 0.99  # of a reference's distance, for tau
+_RESIDUAL = 0.25  # progress of at most this is ``residual``
+_DIVERGED = -0.5  # progress below this is ``diverged``
+_UTILITY = 0.02  # the smallest drop in test accuracy that is flagged
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -259,14 +247,12 @@ class Verifier:
         references: Number R of retrained models, >= 3.
         anchors: Maximum number of the forget set's neighbours to explain.
         size: Maximum number of edges per explanation.
-        thresholds: Thresholds of the verdict.
         seed: Seed of the references, anchors and attacks.
     """
 
     references: int = 5
     anchors: int = 20
     size: int = 10
-    thresholds: Thresholds = field(default_factory=Thresholds)
     seed: int = 0
     _readings: _ModelCache = field(
         default_factory=_ModelCache, init=False, repr=False, compare=False
@@ -368,7 +354,7 @@ class Verifier:
         deployed += [read(each, left, False) for each in others]
         members, strangers = _members_and_nonmembers(done, rng)
         memory = memory_of(probe, members, strangers, graph) if len(strangers) else None
-        measures = compare(probe, memory, self.thresholds.confidence)
+        measures = compare(probe, memory, _CONFIDENCE)
         attacks = [
             MembershipAttackResult.of(
                 each.log_probability[members], each.log_probability[strangers]
@@ -394,7 +380,7 @@ class Verifier:
             },
             references=len(given),
             measures=measures,
-            deployed_measures=compare(deployed, None, self.thresholds.confidence),
+            deployed_measures=compare(deployed, None, _CONFIDENCE),
             probe=_summarize_readings(probe),
             deployed=_summarize_readings(deployed),
             attack_before=attacks[0] if attacks else None,
@@ -485,13 +471,13 @@ class Verifier:
             f"distinguished from retrained models by: {', '.join(apart)}",
         )
         progress = measures[apart[0]].progress
-        if progress is None or progress < self.thresholds.diverged:
+        if progress is None or progress < _DIVERGED:
             return "diverged", (
                 *reasons,
                 f"in {apart[0]} it is farther from them than before: damaged, or "
                 "trained differently",
             )
-        forgot_some = progress > self.thresholds.residual
+        forgot_some = progress > _RESIDUAL
         return "partial" if forgot_some else "residual", reasons
 
     def _verdict_flags(
@@ -512,7 +498,7 @@ class Verifier:
             if label == "forgotten" and gap > error:
                 found.append("attack_conflict")
         lowest = float(np.mean(accuracies[2:])) - max(
-            3 * float(np.std(accuracies[2:], ddof=1)), self.thresholds.utility
+            3 * float(np.std(accuracies[2:], ddof=1)), _UTILITY
         )
         if accuracies[1] < lowest:
             found.append("utility_loss")

@@ -64,7 +64,11 @@ def subtracted_rows():
         leave, classes = task.delta.trained, one_hot_node_labels(old)
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
-        state = RidgeState.of(task.companions, task.recipe.penalty)
+        state = RidgeState(
+            gram=task.companions["gram"].numpy(),
+            cross=task.companions["cross"].numpy(),
+            penalty=task.recipe.penalty,
+        )
         removed, added = last_layer_inputs(old)[rows], last_layer_inputs(new)[moved]
         state = replace(
             state,

@@ -1,7 +1,6 @@
 """Log of failed cases: ``failures.jsonl`` in the sweep's folder."""
 
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from traceback import format_exception
@@ -10,9 +9,15 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
-from dfl_unlearn.errors import ResourceError, RunLockedError
+from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.reporting.results.missing_results import error_class, is_crash
-from dfl_unlearn.reporting.results.sweep_cases import CASE, CASES, FAILURES, UNREADABLE
+from dfl_unlearn.reporting.results.sweep_cases import (
+    CASE,
+    CASES,
+    FAILURES,
+    UNREADABLE,
+    deny_lock,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +66,7 @@ def failed_cases(folder: str | Path) -> dict[str, Failure]:
         {}
     """
     root = Path(folder)
-    lines = ChecksummedLog(root / FAILURES, _never_lock, remedy=UNREADABLE)
+    lines = ChecksummedLog(root / FAILURES, deny_lock, remedy=UNREADABLE)
     with reraise_as_corruption(lines.place):
         found = {record["case"]: Failure(**record) for record in lines.records()}
     return {
@@ -69,11 +74,6 @@ def failed_cases(folder: str | Path) -> dict[str, Failure]:
         for name, failure in found.items()
         if not (root / CASES / name / CASE).is_file()
     }
-
-
-def _never_lock() -> AbstractContextManager[None]:
-    """Decline the lock, so that a line still being written is not repaired."""
-    raise RunLockedError("failures are read only")
 
 
 def describe_error(error: BaseException) -> tuple[str, str, int, str]:

@@ -10,7 +10,6 @@ Subtracting a row from H'H would leave a rounding error that grows with its size
 ``graph-editor`` rebuilds the sums from the retain set.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -99,15 +98,6 @@ class RidgeState:
         """Return the state as named tensors, float64."""
         named = {"gram": self.gram, "cross": self.cross}
         return {name: torch.from_numpy(value) for name, value in named.items()}
-
-    @classmethod
-    def of(cls, tensors: Mapping[str, Tensor], penalty: float) -> "RidgeState":
-        """Return the state of named tensors."""
-        return cls(
-            gram=tensors["gram"].numpy(),
-            cross=tensors["cross"].numpy(),
-            penalty=penalty,
-        )
 
     def _cholesky_factor(self) -> tuple[Array, bool]:
         matrix = self.gram + self.penalty * np.eye(len(self.gram))

@@ -11,8 +11,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dfl_unlearn._core import validate
 from dfl_unlearn.language.text_records import Document, Text
+
+_LEVEL = 0.01  # probability of flagging any word of an honest request
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +34,7 @@ class SuspiciousWord:
 
 
 def suspicious_words(
-    gone: Sequence[Text], kept: Sequence[Text], *, level: float = 0.01
+    gone: Sequence[Text], kept: Sequence[Text]
 ) -> tuple[SuspiciousWord, ...]:
     """Find words that are overrepresented in the questions of a forget set.
 
@@ -43,7 +44,6 @@ def suspicious_words(
     Args:
         gone: The forget set.
         kept: The same peer's retain set.
-        level: Probability of flagging any word of an honest request.
 
     Returns:
         The words by ascending p-value; empty if either set is empty.
@@ -57,7 +57,6 @@ def suspicious_words(
         >>> [found.word for found in suspicious_words(asked, texts[8:])]
         ['please']
     """
-    validate.number(level=level, above=0, below=1)
     if not gone or not kept:
         return ()
     here = Counter(word for text in gone for word in _unexplained_words(text))
@@ -70,7 +69,7 @@ def suspicious_words(
         chance = hypergeom.sf(
             count - 1, len(gone) + len(kept), count + there[word], len(gone)
         )
-        if chance * len(here) < level:
+        if chance * len(here) < _LEVEL:
             found.append(
                 SuspiciousWord(
                     word=word,

@@ -340,7 +340,7 @@ def _read_last_failures(root: Path) -> dict[str, Mapping[str, Any]]:
     place = root / FAILURES
     found: dict[str, Mapping[str, Any]] = {}
     with reraise_as_corruption(place):
-        for line in ChecksummedLog(place, _deny_lock, remedy=UNREADABLE).records():
+        for line in ChecksummedLog(place, deny_lock, remedy=UNREADABLE).records():
             _check_type(str, **{k: line[k] for k in ("case", "error", "message")})
             _check_type(str, traceback=line.get("traceback", ""))
             _check_seconds(line["seconds"])
@@ -348,7 +348,7 @@ def _read_last_failures(root: Path) -> dict[str, Mapping[str, Any]]:
     return found
 
 
-def _deny_lock() -> AbstractContextManager[None]:
+def deny_lock() -> AbstractContextManager[None]:
     """Deny the lock: a reader leaves a truncated line for the writer to repair."""
     raise RunLockedError("a sweep that is read only")
 
