@@ -28,7 +28,7 @@ def safe_repr(value: object) -> str:
         text = "a number with thousands of digits"
         if isinstance(value, int):
             text = f"a number with {int(math.log10(abs(value))) + 1} digits"
-    text = _CONTROL.sub("", text)
+    text = _CONTROL.sub("", " ".join(map(str.strip, text.splitlines())))
     return text if len(text) <= 200 else text[:197] + "..."
 
 

@@ -119,7 +119,12 @@ def influence(
 
 
 def refuse_request_as_peer(peer: object) -> None:
-    """Say how to follow a forget set, if one is given in place of a peer."""
+    """Say how to follow a forget set or several peers, if given in place of a peer."""
+    if isinstance(peer, list | tuple):
+        raise InvalidTypeError(
+            f"peer: must be one peer, got {validate.safe_repr(peer)}; to draw several, "
+            'call plot([influence(run, peer) for peer in peers], "topology")'
+        )
     if isinstance(peer, ForgetRequest):
         raise InvalidTypeError(
             f"peer: must be a peer's number or name, got {validate.safe_repr(peer)}; "

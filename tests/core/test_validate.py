@@ -124,6 +124,7 @@ def test_a_name_may_not_end_with_a_line_break():
 
 def test_shown_values_are_short_and_harmless():
     assert validate.safe_repr(0.5) == "0.5"
+    assert validate.safe_repr(np.eye(2, dtype=int)) == "array([[1, 0], [0, 1]])"
     assert len(validate.safe_repr("x" * 1000)) == 200
     assert validate.safe_repr("x" * 1000).endswith("...")
     assert "\x1b" not in validate.safe_repr("\x1b[31mred")

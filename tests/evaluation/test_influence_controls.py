@@ -69,6 +69,8 @@ def test_the_aligned_share_projects_on_the_original_difference(asked):
     assert 0.05 < expected < 0.95
     assert at_peers(table, ALIGNED).mean() == pytest.approx(expected, rel=1e-9)
     assert at_peers(table, ALIGNED, "before").mean() == pytest.approx(1)
+    squares = at_peers(evaluate(outcome, INFLUENCE), INFLUENCE, "before") ** 2
+    assert at_peers(table, ALIGNED, "before") == pytest.approx(squares / squares.mean())
 
 
 def test_the_aligned_share_includes_the_pinned_changes_of_both_worlds():
@@ -167,6 +169,15 @@ def test_initial_weights_that_may_have_seen_the_forget_set_get_a_note():
     run = dfl.simulate("ring", DATA, trained().module(0), rounds=3)
     table = evaluate(unlearn(run, PEER, "retrain"), INFLUENCE)
     assert kinds(table) == ["shared-with-twin", "twin-limits"]
+
+
+def test_a_byzantine_peer_is_no_route_that_the_twin_shares():
+    faults = dfl.SignFlip(peers=(3,))
+    run = dfl.simulate("ring", DATA, "logistic", rounds=3, faults=faults, seed=0)
+    result = dfl.compare(run, PEER, ["retrain"], metrics=INFLUENCE)
+    assert "attacked-twin" in kinds(result)
+    assert "shared-with-twin" not in kinds(result)
+    assert "Conditional (peers that lied follow the protocol)" in " ".join(result.notes)
 
 
 def test_a_rounding_bound_does_not_hide_a_refutation():

@@ -52,7 +52,7 @@ def test_an_attribute_of_a_subclass_overrides_the_inherited_record():
 def test_a_custom_protocol_can_refuse_local_layers_and_statistics(monkeypatch):
     register(monkeypatch, {"particular": Particular})
     config = SimulationConfig.plain(local_layers=("0.bias",))
-    with pytest.raises(UnsupportedRequestError, match=r"local_layers .*got particular"):
+    with pytest.raises(UnsupportedRequestError, match="local_layers, got particular"):
         check_training_supported(config, Particular(), "particular")
     with pytest.raises(UnsupportedModelError, match="which is particular"):
         unlearn(trained("batch normalization"), ForgetRequest.class_(0), Particular())

@@ -91,7 +91,7 @@ def aligned_influence(view: EvaluationView) -> Tensor:
     ``<a, b> / <b, b>``. Amplified rounding is nearly orthogonal to b, and so hardly
     counts. It is negative if a protocol overshoots. A value of 0 proves nothing, since
     the dependence may have moved to another direction, which ``remaining-influence``
-    shows.
+    shows. A peer's value is its term of ``<a, b>`` over the mean term of ``<b, b>``.
     """
     return _distances(view, _ALIGNED, relative=True)
 

@@ -8,6 +8,7 @@ import torch
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.certificate import limits_status
+from dfl_unlearn.engine.trainers.dsgd_assumptions import byzantine_assumptions
 from dfl_unlearn.evaluation.refutation import (
     PARAMETER_DISTANCE,
     REMAINING_EFFECT,
@@ -80,8 +81,16 @@ def setting_notes(outcome: Outcome, scores: Mapping[str, float]) -> Iterator[Not
     """Yield the limits of the measured ``scores`` that hold for every protocol."""
     if scores.keys().isdisjoint(AGAINST_TWIN):
         return
-    conditions = outcome.run.conditions(outcome.request, steps=False)
-    if names := [each.name for each in conditions if limits_status(each)]:
+    run = outcome.run
+    lying = tuple(byzantine_assumptions(run.config, run.topology))
+    if lying:
+        yield Note(
+            "The twin suffers the same Byzantine attack, so these values measure the "
+            "forget set alone. Compare with retraining to see the attack's damage.",
+            "attacked-twin",
+        )
+    conditions = run.conditions(outcome.request, steps=False)
+    if names := [x.name for x in conditions if limits_status(x) and x not in lying]:
         yield Note(
             f"The twin shares the run's {' and '.join(dict.fromkeys(names))}, so any "
             "influence of the forget set by that route is not measured.",

@@ -34,6 +34,7 @@ from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.scales.colours import INK
 from dfl_unlearn.reporting.scales.ticks import percent
+from dfl_unlearn.topology.graph import Topology
 
 _MOST_DOTS = 40
 _SHORT_NAME = 10  # letters of a peer's name that fit beside a line
@@ -43,9 +44,9 @@ _SHORT_NAME = 10  # letters of a peer's name that fit beside a line
 def dilution(view: ResultsView, figure: Figure) -> None:
     """Remaining fraction of one peer's correction, by hop distance and round.
 
-    Lines are predicted by powers of the mixing matrix and converge to 1/N at every
-    peer. If gossip rounds followed a local correction, dots show the measured values,
-    and a second panel the loss on the forget set at each distance.
+    Lines are predicted by powers of the mixing matrix. If it is doubly stochastic, they
+    converge to 1/N, which is marked. If gossip rounds followed a local correction, dots
+    show the measured values, and a second panel the forget set's loss at each distance.
     """
     shares = remaining_correction_fractions(view)
     losses = forget_losses_during_gossip(view)
@@ -56,7 +57,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
         _draw_forget_loss(second, losses, owner)
     else:
         first = figure.subplots()
-    _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
+    _draw_remaining_correction(first, shares, view.topology)
     who = peer_label(view.topology.labels, shares.source)
     add_title(
         figure, f"Remaining fraction of a correction at peer {who}{shares.caveat}"
@@ -79,11 +80,15 @@ def _frame_rows(shares: ChangeShares, losses: ForgetLosses | None) -> Rows:
             yield {"kind": "loss", "series": name, "value": value}
 
 
-def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> None:
+def _draw_remaining_correction(
+    axes: Axes, shown: ChangeShares, graph: Topology
+) -> None:
     """Draw the powers of W by hop distance, with the measured values on top."""
     rounds = shown.predicted[0].x
     draw_hop_distance_curves(axes, shown.predicted)
-    axes.axhline(even, label=f"1/N = {percent(even)}", **EVEN)
+    if graph.stochastic == "doubly":
+        even = 1 / len(graph.members)
+        axes.axhline(even, label=f"1/N = {percent(even)}", **EVEN)
     axes.set(xlim=(0, max(rounds[-1], 1)), ylim=shown.log_range)
     log_axis(axes, "y", percent)
     label_line_ends(axes)

@@ -84,7 +84,7 @@ def influence_hops(
     """Mean influence at each hop distance: by round, or what each protocol leaves.
 
     For a run, a curve starts in the first round in which a message can have travelled
-    that far. All curves converge to 1/N as gossip mixes.
+    that far. A horizontal line marks the uniform share 1/N.
 
     Args:
         view: A run, or outcomes.

@@ -50,8 +50,8 @@ _SHARED_NOISE = Note(
     "shared-noise",
 )
 _UNINFORMATIVE = Note(
-    "Even retraining hardly changes the forget accuracy, so that column cannot show "
-    "unlearning here.",
+    "Even retraining hardly changes the mean forget accuracy, so that column cannot "
+    "show unlearning here.",
     "uninformative",
 )
 

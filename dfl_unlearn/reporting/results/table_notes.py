@@ -214,7 +214,7 @@ def _condition_notes(certificate: Certificate) -> Iterator[Note]:
     """Yield one note per unproven assumption of a conditional certificate."""
     for reason, assumption in certificate.conditions.items():
         if assumption and assumption.note:
-            text = f"Conditional on the {assumption.name}: {assumption.note}."
+            text = f"Conditional ({assumption.name}): {assumption.note}."
             yield Note(text, f"condition: {assumption.name}")
         else:
             yield Note(f"Conditional: {reason}.", f"condition: {reason}")

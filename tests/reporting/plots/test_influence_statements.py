@@ -78,6 +78,22 @@ def test_errors_lead_to_the_call_that_works():
         dfl.plot(trained(), "topology", request=CLASS)
     with pytest.raises(InvalidArgumentError, match="plot the run instead, with peer="):
         dfl.plot(dfl.influence(trained(), "Riga"), "influence-front")
+    with pytest.raises(InvalidTypeError, match=r"plot\(\[influence\(run, peer\) for"):
+        dfl.plot(trained(), "topology", peer=["Riga", "Rome"])
+    dfl.plot([dfl.influence(trained(), peer) for peer in ["Riga", "Rome"]], "topology")
+
+
+def test_dilution_marks_the_uniform_share_only_if_it_is_the_limit():
+    def marks(run):
+        lines = dfl.plot(run, "dilution").axes[0].lines
+        return [line.get_ydata()[0] for line in lines if "1/N" in line.get_label()]
+
+    weights = np.array([[0.9, 0.1, 0], [0.5, 0.3, 0.2], [0, 0.6, 0.4]])
+    data = dfl.PeerData.load("digits", peers=3, partition="dirichlet")
+    trusting = dfl.Topology.from_graph(weights, "user")
+    run = dfl.simulate(trusting, data, "logistic", rounds=1, trainer=dfl.DSgd())
+    assert marks(run) == []
+    assert marks(trained()) == [1 / 7]
 
 
 def test_the_frame_of_unlearning_counts_hops_from_the_nearest_owner():

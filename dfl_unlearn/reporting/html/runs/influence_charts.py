@@ -189,8 +189,8 @@ def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     yaxis = axis("mean fraction per peer", shares, "fraction", log=True, margin=0)
     widen_hidden(data, xaxis, yaxis)
     caption = network_note(trace, view.topology.labels) or (
-        "A hop is one edge. A curve starts in the first round in which a message can "
-        "have travelled that far, and converges to 1/N as gossip mixes."
+        "A hop is one edge. A curve starts when the influence first gets that far. "
+        "The horizontal line is the uniform share 1/N."
     )
     return Chart(
         name="influence-hops",
