@@ -98,7 +98,7 @@ def cost_simulated_seconds(view: EvaluationView) -> Tensor:
 @metrics.register("epsilon-spent")
 @measures(unit="", worlds=("after",))
 def epsilon_spent(view: EvaluationView) -> Tensor:
-    """Privacy budget spent: the certificate's epsilon; NaN if it claims none."""
+    """The certificate's epsilon, or NaN; without a request, that of training."""
     certificate = view.outcome.certificate
     if certificate is None or certificate.epsilon is None:
         return _scalar_tensor(math.nan)

@@ -24,6 +24,7 @@ from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
+from dfl_unlearn.reporting.results.attempts import Attempt
 from dfl_unlearn.reporting.results.axis_labels import (
     axis_value_text,
     protocol_at_plan_index,
@@ -147,7 +148,8 @@ class SweepCurve:
     def privacy_remark(self) -> str:
         """A suffix for legends if the protocol ended the privacy of training."""
         claim = self.lines[0].claim
-        if not self.x and not claim.status and claim.training_epsilon is None:
+        is_plain = not (self.x or claim.status or claim.training_epsilon)
+        if is_plain or claim.training_epsilon == math.inf:
             return ", not private"
         ended = any(line.claim.retained_epsilon == math.inf for line in self.lines)
         return ", retained ε = inf" * ended
@@ -203,8 +205,15 @@ class SweepLines:
         by_label = method_styles(line.group[1] for line in self._all_lines)
         return by_label | method_styles(line.name for line in self._all_lines)
 
+    @property
+    def has_requests(self) -> bool:
+        """Whether it scores unlearning, and not only training."""
+        return any(request for _, _, request in self.results)
+
     def axis_name(self, axis: str) -> str:
         """Return the display name of an axis or a dimension."""
+        if self.path(axis) == "training.trainer.epsilon" and self.has_requests:
+            return "epsilon of training"
         if axis in self.axes:
             return self.axis_names[self.axes.index(axis)]
         return self.dimensions[axis].title if axis in self.dimensions else axis
@@ -328,7 +337,7 @@ class SweepLines:
         claims = [line.claim for line in lines]
         if any(claim.statement.is_vacuous for claim in claims):
             yield f"Some guarantees are {VACUOUS}."
-        if any((claim.training_epsilon or 0) > VACUOUS_ABOVE for claim in claims):
+        if any(VACUOUS_ABOVE < (x.training_epsilon or 0) < math.inf for x in claims):
             yield VACUOUS_TRAINING
         cases = self.view.cases
         if lacking := [case for case in cases if case.refused or case.error]:
@@ -397,18 +406,34 @@ class SweepLines:
     @cached_property
     def claims(self) -> Mapping[Group, CombinedGuarantee]:
         """The guarantee for each point, protocol and request."""
-        attempts = {k: x.rows["after"].attempts for k, x in self.results.items()}
-        targets = {k: x[0].training_epsilon for k, x in attempts.items() if x}
-        if len(set(targets.values())) == 1 or None in targets.values():
-            targets = {}  # one axis must not mix two kinds of epsilon
+        rows = {group: result.rows["after"] for group, result in self.results.items()}
+        targets = {
+            k: _target(row.attempts[0]) for k, row in rows.items() if row.attempts
+        }
+        certified = {
+            (group[1:], f"{epsilon:.3g}")
+            for group, target in targets.items()
+            if target == math.inf
+            if (epsilon := rows[group].combined.certificate_epsilon)
+        }
+        # One axis must not mix two kinds of epsilon. It stays that of the certificates
+        # if they vary after training without privacy.
+        known = set(targets.values()) - {math.inf}
+        if len(known) < 2 or None in known or len(dict(certified)) < len(certified):
+            targets = {}
         claims = {}
-        for group, result in self.results.items():
-            claim = result.rows["after"].combined
+        for group, row in rows.items():
+            claim = row.combined
             spent = (
                 None if claim.training_epsilon == math.inf else claim.training_epsilon
             )
             claims[group] = replace(claim, training_epsilon=targets.get(group, spent))
         return claims
+
+
+def _target(attempt: Attempt) -> float | None:
+    """Return the target of private training, if any; infinity without privacy."""
+    return attempt.training_epsilon or (None if attempt.epsilon_before else math.inf)
 
 
 def common_name(lines: Sequence[SummaryLine]) -> str:

@@ -22,9 +22,13 @@ from dfl_unlearn.reporting.figure_data.sweep_data import (
     SweepCurve,
     SweepLines,
     common_name,
+    format_axis_values,
     other_axes,
 )
-from dfl_unlearn.reporting.figure_data.sweep_metric_curves import grouped_in_panels
+from dfl_unlearn.reporting.figure_data.sweep_metric_curves import (
+    distinguishing_axes,
+    grouped_in_panels,
+)
 from dfl_unlearn.reporting.results.axis_labels import chooses_protocol, varies_epsilon
 from dfl_unlearn.reporting.results.comparison_rows import REFERENCES
 from dfl_unlearn.reporting.results.sweep_filters import axis_or_dimension, short_names
@@ -55,7 +59,8 @@ class PrivacyPanel(CurveLayer):
     @property
     def lines_by_protocol(self) -> dict[str, list[SummaryLine]]:
         """Each protocol's lines sorted by epsilon, regardless of status."""
-        lines = grouped((c.name, line) for c in self.curves for line in c.lines)
+        names = {c.lines[0].group[1:]: c.name for c in reversed(self.curves)}
+        lines = grouped((names[x.group[1:]], x) for c in self.curves for x in c.lines)
         return {name: sorted(own, key=_epsilon) for name, own in lines.items()}
 
     def reference_lines(self, world: World) -> list[Series]:
@@ -139,7 +144,7 @@ def utility_vs_epsilon_panels(
             if part := [line for line in own if line.group[1:] == key]:
                 name = common_name([x for x in lines if x.group[1:] == key])
                 name += f" {key[1]}" * several
-                curves += _distinct_protocol_curves(name, part, fixed.get(key, ()))
+                curves += _distinct_curves(sweep, name, part, fixed.get(key, ()))
         panels.append(PrivacyPanel(dict(zip(by, values, strict=True)), tuple(curves)))
     return tuple(panels)
 
@@ -214,31 +219,30 @@ def _has_one_result(lines: Sequence[SummaryLine], names: Sequence[str]) -> bool:
     return len(set(zip(settings, points, strict=True))) == len(set(settings))
 
 
-def _distinct_protocol_curves(
-    name: str, lines: Sequence[SummaryLine], fixed: Sequence[str]
+def _distinct_curves(
+    sweep: SweepLines, name: str, lines: Sequence[SummaryLine], fixed: Sequence[str]
 ) -> list[SweepCurve]:
     """Return a protocol's curves, without duplicate results.
 
     All points of a curve have one guarantee, and one value of each setting ``fixed``.
+    Several results without an epsilon are named by the settings in which they differ.
     """
     distinct: dict[object, SummaryLine] = {}
     for line in sorted(lines, key=_epsilon):
         result = line.claim.statement, _epsilon(line), line.worlds["after"].mean
         distinct.setdefault(result, line)
-
-    def curve_of(line: SummaryLine) -> object:
-        if line.claim.plottable_epsilon is None:
-            return line.claim.statement
-        return line.claim.statement, *(line.setting[one] for one in fixed)
-
-    return [
-        SweepCurve(
-            name,
-            tuple(filter(None, (p.claim.plottable_epsilon for p in points))),
-            tuple(points),
-        )
-        for points in grouped((curve_of(x), x) for x in distinct.values()).values()
-    ]
+    levels = [line for line in distinct.values() if not line.claim.plottable_epsilon]
+    placed = grouped(
+        ((line.claim.statement, *(line.setting[one] for one in fixed)), line)
+        for line in distinct.values()
+        if line.claim.plottable_epsilon
+    )
+    curves = [SweepCurve(name, (*map(_epsilon, x),), (*x,)) for x in placed.values()]
+    by = distinguishing_axes(levels, [], other_axes(sweep))
+    for line in levels:
+        own = format_axis_values(map(sweep.axis_name, by), map(line.setting.get, by))
+        curves.append(SweepCurve(f"{name}, {own}" if own else name, (), (line,)))
+    return curves
 
 
 def _epsilon(line: SummaryLine) -> float:

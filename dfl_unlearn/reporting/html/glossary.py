@@ -128,7 +128,6 @@ _METRICS = {
     "set from non-members (0.5 is chance).",
     "mia-tpr-at-1": "Membership inference: true positive rate on the forget set at a "
     "false positive rate of 1 %.",
-    "epsilon-spent": "The ε of the certificate, if it gives a guarantee.",
 }
 
 

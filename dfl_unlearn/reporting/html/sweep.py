@@ -67,7 +67,7 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     body = h.join(
         _header(sweep, table),
         h.tag("p", f"{PRIVACY} {observers}", class_="soft small")
-        if privacy or observers
+        if (privacy or observers) and sweep.has_requests
         else Html(),
         h.section("Figures", *figures) if figures else Html(),
         steps_section(_named_rows(table)),

@@ -1,5 +1,6 @@
 """Studies of privacy say which δ, which noise and which line they mean."""
 
+import networkx as nx
 import pytest
 from matplotlib.colors import to_hex
 
@@ -216,3 +217,64 @@ def test_a_figure_says_that_refused_results_are_missing(clipping):
     assert "in 1 of 3 cases" in result.plot(name="lines", axis="epsilon_max").caption
     assert "refused" not in clipping.plot(name="lines", axis="clip_norm").caption
     assert "larger budget. This concerns" in note_of(result, "missing")
+
+
+def forgetting(trainers, protocols):
+    graph = nx.path_graph([7, 1, 4, 2])
+    settings = {"trainer": trainers, "protocols": protocols, "request": REQUEST}
+    return dfl.benchmark(
+        {"a": graph, "b": nx.star_graph([*graph])}, **STUDY, **settings
+    )
+
+
+def accuracies(result, method):
+    frame = result.to_frame().query(f"method == '{method}' and topology == 'a'")
+    return frame["test-accuracy"].tolist()
+
+
+@pytest.mark.parametrize("certified", ["dp-gossip", "newton-fisher"])
+def test_a_baseline_without_privacy_keeps_the_epsilon_of_training(certified):
+    trainers = [None, *(dfl.DpGossip(epsilon=e, rate=1.0) for e in (0.3, 4))]
+    result = forgetting(trainers, [certified, "fine-tune"])
+    plain, *private = accuracies(result, "fine-tune")
+    figure = result.plot(name="privacy-utility", where={"topology": "a"})
+    assert figure.axes[0].get_xlabel() == "epsilon of training"
+    assert [[0.3, private[0]], [4, private[1]]] in [
+        line.get_xydata().tolist() for line in figure.axes[0].lines
+    ]
+    assert lines_at(figure, plain)
+    assert "fine-tune (no certificate), not private" in legend_of(figure)
+    assert "training above" not in figure.caption
+    lines = result.plot(name="lines", axis="epsilon")
+    heat = result.plot(name="heat", axes=["training-epsilon", "topology"])
+    labels = {axes.get_xlabel() for axes in (*lines.axes, *heat.axes)}
+    assert labels - {""} == {"epsilon of training"}
+
+
+def test_certificates_that_vary_without_private_training_stay_the_axis():
+    trainers = [None, *(dfl.DpGossip(epsilon=e, rate=1.0) for e in (0.3, 4))]
+    result = forgetting(trainers, [dfl.NewtonFisher(epsilon=e) for e in (0.5, 2)])
+    figure = result.plot(name="privacy-utility", where={"topology": "a"})
+    assert figure.axes[0].get_xlabel() == "epsilon of the certificate"
+
+
+@pytest.mark.parametrize("overlay", [None, "topology"])
+def test_each_horizontal_line_of_a_protocol_names_its_training(overlay):
+    trainers = [dfl.DpGossip(noise_multiplier=x, rate=1.0) for x in (2, 90)]
+    result = forgetting(trainers, ["dp-gossip", "fine-tune"])
+    figure = result.plot(name="privacy-utility", overlay=overlay)
+    dashes = set()
+    for noise, mean in zip((2, 90), accuracies(result, "fine-tune"), strict=True):
+        label = f"fine-tune, noise multiplier = {noise} (no certificate)"
+        key = legend_of(figure)[label]._unscaled_dash_pattern
+        assert key in [line._unscaled_dash_pattern for line in lines_at(figure, mean)]
+        dashes.add(str(key))
+    assert len(dashes) == 2
+
+
+def test_the_report_of_private_training_speaks_of_no_unlearned_model(
+    clipping, tmp_path
+):
+    page = clipping.write_report(tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "differential privacy of each sample" in page
+    assert "how well the unlearned model" not in page

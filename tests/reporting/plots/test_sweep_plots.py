@@ -100,7 +100,8 @@ def test_what_has_no_guarantee_is_never_a_filled_mark(privacy):
     newton, tune, scrub = (method_styles(CLAIMS)[name].colour for name in CLAIMS)
     assert markers(figure) == {(newton, newton), (tune, "#ffffff"), (scrub, "#ffffff")}
     words = texts(figure)
-    for word in ("heuristic, nominal ε", "scrub (no certificate)", "retrained"):
+    scrubs = (f"scrub, epsilon = {x} (no certificate)" for x in (0.5, 1, 2))
+    for word in ("heuristic, nominal ε", *scrubs, "retrained"):
         assert word in words
     assert "3 seeds" in words
 

@@ -275,14 +275,13 @@ class _Painter:
         if curve.world != "after":
             style = MethodStyle(GREY, "circle")
         if not curve.x:
-            style = self._level_style(curve, style)
+            style, dashes = self._level_style(curve, style)
         is_protocol = any(claim.status for claim in curve.claims)
         if value:
             index = self.overlaid.index(value)
             symbol, own_dashes = _OVERLAID[index]
             own_dashes = dashes and own_dashes
-            # Where colours show the values, only its dots tell a level from a curve.
-            if is_protocol or curve.x:
+            if curve.x:  # only its dashes tell a level from a curve or another level
                 dashes = own_dashes
             if is_protocol:
                 style, colour = MethodStyle(style.colour, symbol), GREY
@@ -294,28 +293,30 @@ class _Painter:
                 [], [], lw=1.2, ls=own_dashes, label=label, **mark
             )
         look = {"color": style.colour, "lw": 1.2, "ls": dashes}
+        shade = style.colour if is_protocol else GREY
         for claim in dict.fromkeys(curve.claims):
             label = self._label(curve, claim)
             if not value:
                 self._add_key(
                     label, Line2D([], [], **look | method_marker(style, claim))
                 )
-            elif is_protocol:
-                self._add_key(label, Patch(**method_bar(style.colour, claim)))
             elif not curve.x:
-                self._add_key(label, Line2D([], [], color=GREY, lw=1.2, ls=dashes))
-            elif label != curve.name:
-                self._add_key(label, Patch(**method_bar(GREY, claim)))
+                self._add_key(label, Line2D([], [], color=shade, lw=1.2, ls=dashes))
+            elif is_protocol or label != curve.name:
+                self._add_key(label, Patch(**method_bar(shade, claim)))
         return style, look
 
-    def _level_style(self, curve: SweepCurve, style: MethodStyle) -> MethodStyle:
-        """Give each further horizontal line of one protocol another marker."""
+    def _level_style(
+        self, curve: SweepCurve, style: MethodStyle
+    ) -> tuple[MethodStyle, Any]:
+        """Give each further horizontal line of a protocol its own marker and dashes."""
         names = self.level_names.setdefault(curve.method, [])
         if curve.name not in names:
             names.append(curve.name)
         others = [symbol for symbol, _ in _OVERLAID if symbol != style.symbol]
         styles = [style, *(MethodStyle(style.colour, symbol) for symbol in others)]
-        return styles[names.index(curve.name) % len(styles)]
+        k = names.index(curve.name) % len(styles)
+        return styles[k], (0, (1 + 2 * k, 2))
 
     def _add_key(self, label: str, key: Artist) -> None:
         key.set_label(escape_without_truncating(label))
