@@ -152,10 +152,7 @@ class _SampleAccount:
                 break
             seen.append(_first_steps(entry, steps))
             steps -= _steps(entry)
-        delta = self._ledger.budget.delta_max
-        if not seen:
-            return 0.0
-        return total_epsilon(seen, delta, order=self._ledger.filter_order)
+        return total_epsilon(seen, self._ledger.budget.delta_max) if seen else 0.0
 
     def pay(self, entries: Sequence[LedgerEntry]) -> None:
         """Count some releases in full."""
@@ -282,5 +279,4 @@ def _account_epsilon(ledger: PrivacyLedger, account: Sequence[LedgerEntry]) -> f
     if is_joint and (colluding := full_collusion_observer(account)):
         observers.add(colluding)
     views = {id(x): x for x in entries_by_observer(account, observers).values()}
-    delta, order = ledger.budget.delta_max, ledger.filter_order
-    return max(total_epsilon(seen, delta, order=order) for seen in views.values())
+    return max(total_epsilon(seen, ledger.budget.delta_max) for seen in views.values())
