@@ -136,11 +136,15 @@ def main(arguments: list[str] | None = None) -> None:
 
 def draw_curves(views: dict[str, SweepView], folder: Path) -> None:
     """Draw the privacy-utility curves with one panel for each training."""
-    figure = Figure(figsize=(12, 4.2), layout="constrained")
+    figure = Figure(figsize=(14, 6), layout="constrained")
     panels = figure.subplots(1, len(CURVES), sharey=True)
     for name, axes in zip(CURVES, panels, strict=True):
+        axes.set_title(name)
         with suppress(MissingInputError):  # all cases were refused, or one epsilon
             plot(views[name], "privacy-utility", ax=axes, title=name)
+        if (legend := axes.get_legend()) is not None:
+            legend.set_loc("upper left")
+            legend.set_bbox_to_anchor((0, -0.15))
     folder.mkdir(exist_ok=True)
     for kind in ("png", "pdf"):
         figure.savefig(folder / f"privacy-utility.{kind}", dpi=150)

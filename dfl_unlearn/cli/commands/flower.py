@@ -55,9 +55,6 @@ def flower(
         ),
     ] = None,
     seed: Seed = None,
-    flower_log: Annotated[
-        bool, typer.Option("--flower-log", help="Show Flower's own log.")
-    ] = False,
     out: Annotated[
         Path | None,
         typer.Option(
@@ -96,7 +93,6 @@ def flower(
             seed=seed,
             keep_rounds=source is not None,
             progress=not common.quiet,
-            flower_log=flower_log,
             run_config=config,
         )
         view = AppView.of(network, forget_peer=source)
