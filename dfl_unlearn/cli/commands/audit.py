@@ -85,7 +85,9 @@ def audit(
         sys.exit(3)
 
 
-def run_audits(outcomes: "Sequence[Outcome]", **options: Any) -> list[dict[str, Any]]:
+def run_audits(
+    outcomes: "Sequence[Outcome]", *, replicas: int, gamma: float
+) -> list[dict[str, Any]]:
     """Audit each outcome, print the results, and return one record per audit."""
     from dfl_unlearn.errors import UnsupportedRequestError
     from dfl_unlearn.evaluation.audits.run_folder_audit import audit_outcome
@@ -95,7 +97,7 @@ def run_audits(outcomes: "Sequence[Outcome]", **options: Any) -> list[dict[str, 
     for outcome in outcomes:
         name = outcome.label
         try:
-            result = audit_outcome(outcome, **options)
+            result = audit_outcome(outcome, replicas=replicas, gamma=gamma)
         except UnsupportedRequestError as error:
             skipped.append(error)
             print_error(f"{name} is not audited: {error}")

@@ -38,13 +38,7 @@ def auditable_outcomes(run: TrainedRun, request_id: str | None = None) -> list[O
     return list(found.values())
 
 
-def audit_outcome(
-    outcome: Outcome,
-    *,
-    replicas: int,
-    gamma: float,
-    statistic: str,
-) -> AuditResult:
+def audit_outcome(outcome: Outcome, *, replicas: int, gamma: float) -> AuditResult:
     """Audit a stored outcome and save the result in its folder."""
     outcome.require_repeatable("an audit")
     label = f"{outcome.request.request_id} {outcome.label}"
@@ -55,7 +49,6 @@ def audit_outcome(
             outcome.protocol,
             replicas=replicas,
             gamma=gamma,
-            statistic=statistic,  # type: ignore[arg-type]
         )
     save_audit(outcome, result)
     return result
