@@ -1,6 +1,7 @@
 """Follow a correction through gossip rounds, beside what mixing alone predicts."""
 
 from dataclasses import dataclass
+from typing import Literal
 
 import numpy as np
 import torch
@@ -9,13 +10,13 @@ from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.unlearning.requests.correction_dilution import (
-    After,
     dilution_weights,
     forgotten_rows,
-    gossip_once,
     mean_losses,
+    mix_once,
 )
 
 
@@ -50,13 +51,14 @@ def follow_correction(
     request: ForgetRequest,
     corrected: Tensor,
     rounds: int,
-    after: After = "mix",
+    after: Literal["mix", "train"] = "mix",
 ) -> Dilution:
     """Return the difference between gossip rounds with and without a correction.
 
-    ``corrected``, shape ``(N, P)``, holds the run's models after the correction; for
-    ``after`` see ``gossip_once``. This is a measurement by the simulator: no peer sees
-    all models and the forget set. Private training uses the same noise on both sides.
+    ``corrected``, shape ``(N, P)``, holds the run's models after the correction. With
+    ``after="mix"`` the peers only average; with ``"train"`` they train on the retain
+    set. This is a measurement by the simulator: no peer sees all models and the forget
+    set. Private training uses the same noise on both sides.
     """
     run = run.replaced(ledger=run.ledger.fork(), record=None, folder=None)
     request = run.resolved(request.require_samples())
@@ -75,8 +77,12 @@ def follow_correction(
     without = PeerState(params=before, round=run.state.round)
     for r in range(rounds + 1):
         if r:
-            with_it, _ = gossip_once(run, data, with_it, after)
-            without, _ = gossip_once(run, data, without, after)
+            with_it, without = (
+                mix_once(run, state)
+                if after == "mix"
+                else continue_training(run, data, state, 1)[0]
+                for state in (with_it, without)
+            )
             losses.append(mean_losses(run.model, with_it.params, forgotten))
         difference = (with_it.params - without.params).double()
         expected = torch.zeros_like(difference)

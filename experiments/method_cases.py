@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.requests.correction_dilution import gossip_once
+from dfl_unlearn.unlearning.requests.correction_dilution import mix_once
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 Place = Literal["one model", "at a peer", "at a peer, mixed"]
@@ -284,9 +284,8 @@ def _mixed(prepared: Prepared, rounds: int) -> Prepared:
 
     def after(outcome: Outcome) -> Outcome:
         run, state = outcome.run, outcome.state
-        data = run.data.without(outcome.request)
         for _ in range(rounds):
-            state, _ = gossip_once(run, data, state, "mix")
+            state = mix_once(run, state)
         known = outcome.reference
         # ``retrained`` is its own reference; ``again`` has none.
         reference = None if known is None else known.replaced(state=state)

@@ -18,7 +18,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerField
 from dfl_unlearn.unlearning.protocols.fast_retrain import FastRetrain
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.requests.correction_dilution import gossip_once
+from dfl_unlearn.unlearning.requests.correction_dilution import mix_once
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     Rate,
     with_learning_rate,
@@ -58,7 +58,7 @@ def processed_network(run: TrainedRun, protocol: object) -> TrainedRun:
     if protocol.gossip_after == "train":
         return _trained_further(run, protocol.gossip_rounds, "last")
     for _ in range(protocol.gossip_rounds):
-        run = replace(run, state=gossip_once(run, run.data, run.state, "mix")[0])
+        run = replace(run, state=mix_once(run, run.state))
     return run
 
 

@@ -57,12 +57,20 @@ _FIXED: Mapping[str, Mapping[str, Any]] = {
         "maintain_steps": 0,
         "maintain_threshold": 0.5,
     },
+    "gradient-ascent": {"max_retain_drop": None, "probe_rows": 256},
+    "l1-sparse": {"plain_epochs": 0},
+    "negated-update": {"within_round": False},
+    "salun": {"score": "forget"},
+    "scrub": {"rewind": False, "holdout": 0.1},
 }
 
 
 def keyed_form(form: Mapping[str, Any]) -> dict[str, Any]:
     """Return a built-in protocol's table with the options that are now fixed."""
     keyed = {**form, **_FIXED.get(form["use"], {})}
+    for name in ("method", "base"):
+        if isinstance(nested := keyed.get(name), dict) and "use" in nested:
+            keyed[name] = keyed_form(nested)
     if keyed.get("noise_enters") == "gradient":  # this was the unstored default
         del keyed["noise_enters"]
     return keyed

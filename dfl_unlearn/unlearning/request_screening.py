@@ -12,15 +12,10 @@ from dataclasses import dataclass, replace
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.data.forget import ResolvedRequest
-from dfl_unlearn.errors import (
-    RequestRateError,
-    ResidualExceedsCapError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import RequestRateError
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
-from dfl_unlearn.unlearning.support import optional_method
+from dfl_unlearn.unlearning.contracts import Outcome
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +26,6 @@ class Screening:
         max_share: Maximum fraction of an owner's samples within a window, in (0, 1].
         window: Number of rounds over which requests are added up; requests without
             training in between always are.
-        max_delta: Maximum sensitivity of a release, in parameter units.
         max_utility_drop: Maximum drop in mean test accuracy, as a fraction; a larger
             one holds the outcome for review. Ignored for regression or without test
             data.
@@ -48,7 +42,6 @@ class Screening:
 
     max_share: float | None = 0.1
     window: int = 100
-    max_delta: float | None = None
     max_utility_drop: float | None = 0.05
 
     def __post_init__(self) -> None:
@@ -56,8 +49,6 @@ class Screening:
         if self.max_share is not None:
             validate.number(max_share=self.max_share, above=0, at_most=1)
         validate.integer(window=self.window, at_least=1)
-        if self.max_delta is not None:
-            validate.number(max_delta=self.max_delta, above=0)
         if self.max_utility_drop is not None:
             validate.number(
                 max_utility_drop=self.max_utility_drop, at_least=0, at_most=1
@@ -87,18 +78,13 @@ class Screening:
                 )
         return words
 
-    def check(
-        self, run: TrainedRun, request: ResolvedRequest, protocol: UnlearningProtocol
-    ) -> None:
+    def check(self, run: TrainedRun, request: ResolvedRequest) -> None:
         """Reject a resolved request that exceeds a limit, before anything is computed.
 
         The run's earlier requests count toward the limits.
 
         Raises:
             RequestRateError: If an owner asks for too much at once.
-            ResidualExceedsCapError: If a release's sensitivity exceeds ``max_delta``.
-            UnsupportedRequestError: If ``max_delta`` is set and the protocol cannot
-                predict its sensitivity.
         """
         excess = self.describe_excess(run, request)
         if excess:
@@ -106,21 +92,6 @@ class Screening:
                 f"request {request.request_id}: asks for {excess}, above max_share "
                 f"{self.max_share:.0%}; nothing was sent: ask for fewer samples, wait, "
                 "or raise max_share"
-            )
-        if self.max_delta is None:
-            return
-        predict = optional_method(protocol, "predicted_shift")
-        if predict is None:
-            raise UnsupportedRequestError(
-                f"max_delta: must be None with {type(protocol).__name__}, which "
-                f"calibrates no release, got {self.max_delta:g}; leave it out"
-            )
-        shift = predict(run, request)
-        if not shift <= self.max_delta:
-            raise ResidualExceedsCapError(
-                f"request {request.request_id}: its release would be calibrated to a "
-                f"sensitivity of {shift:.3g}, above max_delta {self.max_delta:g}; "
-                "nothing was sent: retrain, or raise max_delta"
             )
 
     def hold_if_accuracy_dropped(self, outcome: Outcome) -> Outcome:

@@ -217,7 +217,7 @@ def test_a_class_is_forgotten_at_one_peer(runs, capsys):
     [
         ("at-peer.salun.mean_delta", "use the method's name, 'salun'"),
         ("at-peer.salun", "--protocol at-peer method.use=salun"),
-        ("at-peer.salun.all", "--protocol at-peer method.use=salun reentry=all"),
+        ("at-peer.salun.delta", "--protocol at-peer method.use=salun reentry=delta"),
     ],
 )
 def test_a_methods_label_points_to_its_protocol(runs, capsys, name, remedy):

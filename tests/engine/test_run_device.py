@@ -89,10 +89,8 @@ def few_steps_and_the_same_noise_on_both_devices(monkeypatch):
     monkeypatch.setattr(relearn_time, "MOST_BATCHES", 2)
 
 
-def diagonal(labels):
-    return lambda f, at, v: DiagonalFisher.at(
-        f, at, damping=0.1, rng=RngTree(0), request="r", labels=labels
-    ).solve(v)
+def diagonal(f, at, v):
+    return DiagonalFisher.at(f, at, damping=0.1, rng=RngTree(0), request="r").solve(v)
 
 
 CURVATURE = {
@@ -100,8 +98,7 @@ CURVATURE = {
     "gradient": lambda f, at, v: f.gradient(at),
     "hessian": lambda f, at, v: f.hessian(at) @ v,
     "empirical": lambda f, at, v: EmpiricalFisher(objective=f, theta=at) @ v,
-    "diagonal": diagonal("model"),
-    "empirical diagonal": diagonal("data"),
+    "diagonal": diagonal,
     "kfac": lambda f, at, v: KfacFisher.at(f, at, damping=0.1).solve(v),
 }
 

@@ -76,7 +76,6 @@ def test_each_sample_is_scored_by_its_loss_in_pytorch():
         *("scrub", "bad-teacher", "unsir", "boundary-shrink", "boundary-expand"),
         *("fed-osd", "fed-quit"),
         dfl.AtPeer.for_network("dual-optim", base="scrub"),
-        dfl.AtPeer.for_network("gradient-ascent", max_retain_drop=0.1),
     ],
 )
 def test_a_method_that_needs_logits_refuses_and_its_remedy_works(protocol):

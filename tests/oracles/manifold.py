@@ -104,9 +104,6 @@ def one_step(
     with torch.no_grad():
         if margin == "fixed":
             alphas = [torch.tensor(fixed, dtype=p.dtype)] * len(forget)
-        elif margin == "midpoint_random":
-            found = gaps((current + fresh) / 2)
-            alphas = [sum(found) / len(found)] * len(forget)
         else:
             with torch.enable_grad():
                 w = adam(w_objective, fresh, w_rate, w_steps)

@@ -14,8 +14,6 @@ from dfl_unlearn.errors import (
     InvalidTypeError,
     RefusedError,
     RequestRateError,
-    ResidualExceedsCapError,
-    UnsupportedRequestError,
 )
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -149,32 +147,6 @@ def test_requests_before_are_known_from_the_folder_too(tmp_path, run):
     assert load_run(copy.folder, data=again.data).carried_out == after.carried_out
 
 
-@pytest.mark.parametrize(
-    ("protocol", "shift"),
-    [
-        (NewtonFisher(residual_cap=2e-3), 2e-3 * 1.01),
-        (RrDu(public_radius=0.25, hops=40), 0.5),
-    ],
-)
-def test_the_shift_of_a_release_is_predicted_and_limited(run, protocol, shift):
-    assert protocol.predicted_shift(run, SMALL.resolve(DATA)) == pytest.approx(shift)
-    outcome = unlearn(
-        run, SMALL, protocol, screening=Screening(max_delta=1.001 * shift)
-    )
-    assert outcome.certificate.sensitivity == pytest.approx(shift)
-    with pytest.raises(ResidualExceedsCapError, match=r"above max_delta .* retrain"):
-        unlearn(run, SMALL, protocol, screening=Screening(max_delta=0.999 * shift))
-
-
-def test_retraining_has_no_shift_and_a_protocol_without_one_is_refused(run):
-    limits = Screening(max_delta=1e-9)
-    assert unlearn(run, SMALL, "retrain", screening=limits).status == "complete"
-    with pytest.raises(UnsupportedRequestError, match="None with FineTune, which"):
-        unlearn(run, SMALL, FineTune(), screening=limits)
-    tuned = FineTune(epsilon=1.0, residual_cap=0.5)
-    assert tuned.predicted_shift(run, SMALL.resolve(DATA)) == 0.5
-
-
 def test_an_outcome_that_costs_too_much_is_held_charged_and_not_committed(
     tmp_path, run
 ):
@@ -224,7 +196,6 @@ def test_impossible_limits_are_refused(run):
         {"max_share": 0.0},
         {"max_share": 1.5},
         {"window": 0},
-        {"max_delta": -1.0},
         {"max_utility_drop": float("nan")},
     ):
         with pytest.raises(InvalidArgumentError, match=next(iter(fields))):

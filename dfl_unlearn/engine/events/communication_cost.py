@@ -94,7 +94,7 @@ def _synchronous_message_counts(
     """Yield each round's message count: one per edge whose ends are both up."""
     networks = trainer_mixing_topologies(setup.config.trainer, setup.schedule)
     plan, last, up = setup.config.faults, None, np.ones(networks.n, dtype=np.bool_)
-    draws = FaultRealization.of(plan, networks, setup.rng)
+    draws = FaultRealization(plan, networks, setup.rng)
     for t in range(first, first + rounds):
         topology = networks.at(t)
         if plan:

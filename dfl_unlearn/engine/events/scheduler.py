@@ -95,7 +95,7 @@ class EventPlanner:
         self._steps: list[int] = config.local.per_round(data.sizes).tolist()
         self._draws = setup.draws
         if setup.draws is None and config.faults:
-            self._draws = FaultRealization.of(config.faults, setup.schedule, setup.rng)
+            self._draws = FaultRealization(config.faults, setup.schedule, setup.rng)
         self._links = RoundEdges(setup.schedule.at(t), None)
         parts = self._trainer.model_parts
         self._columns = [slice(k, None, parts) for k in range(parts)] + [slice(None)]
@@ -412,7 +412,7 @@ class EventTiming:
         # No peer waits for a straggler, so both policies only lengthen its work.
         slow = [m for m in config.faults.models if isinstance(m, Straggler)]
         plan = FaultPlan(models=tuple(replace(m, policy="wait") for m in slow))
-        slowdown = FaultRealization.of(plan, setup.schedule, setup.rng).slowness
+        slowdown = FaultRealization(plan, setup.schedule, setup.rng).slowness
         pace = clock.pace(len(sizes), setup.rng)
         seconds = slowdown * samples / pace.samples_per_s
         self.slowdown: list[float] = slowdown.tolist()

@@ -23,7 +23,7 @@ class FaultsWithExcludedPeers(FaultRealization):
         self, draws: FaultRealization, excluded: NDArray[np.bool_], since: int
     ) -> None:
         """Exclude the peers in the mask ``excluded``, shape ``(N,)``."""
-        super().__init__(draws.plan, draws.schedule, draws._rng, since)
+        super().__init__(draws.plan, draws.schedule, draws._rng, since=since)
         self._whole, self._excluded = draws, excluded
 
     def at(self, t: int) -> RoundFaults:

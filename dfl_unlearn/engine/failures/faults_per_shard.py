@@ -95,7 +95,7 @@ class TrainingFaults:
             return None
         inbox = all(name in slots for name in stale_slot_names(config))
         return cls(
-            FaultRealization.of(
+            FaultRealization(
                 config.faults,
                 trainer_mixing_topologies(config.trainer, setup.schedule),
                 setup.rng,
@@ -273,7 +273,7 @@ def check_topology_compatibility(
         return
     schedule = topology if config.schedule is None else config.schedule
     schedule = trainer_mixing_topologies(config.trainer, schedule)
-    draws = FaultRealization.of(config.faults, schedule, RngTree(config.public_seed))
+    draws = FaultRealization(config.faults, schedule, RngTree(config.public_seed))
     symmetric = draws.arcs(0).symmetric
     tracking = config.trainer.form == "gradient_tracking"
     if tracking and config.faults.loses_messages and not symmetric:

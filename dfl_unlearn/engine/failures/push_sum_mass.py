@@ -24,7 +24,7 @@ def push_sum_matrices(
     networks = trainer_mixing_topologies(config.trainer, schedule)
     if not config.faults:
         return lambda t: networks.at(t).weights
-    faults = TrainingFaults(FaultRealization.of(config.faults, networks, rng), 0)
+    faults = TrainingFaults(FaultRealization(config.faults, networks, rng), 0)
     return lambda t: faults.weights(t).by_age[0]
 
 

@@ -173,14 +173,6 @@ class MessageLog:
         for _, peers, samples in works:
             yield peers, samples
 
-    def events(self) -> Iterator[tuple[Any, ...]]:
-        """Iterate over work (peers, samples) and steps (sources, targets, bytes)."""
-        for event in self.timeline():
-            if isinstance(event, Transfer):
-                yield from ((*edges, event.nbytes) for edges in event.delivered_steps())
-            else:
-                yield event
-
     def _steps(self) -> list[tuple[Transfer, Edges]]:
         return [(row, edges) for row in self.transfers for edges in row.pattern.steps]
 

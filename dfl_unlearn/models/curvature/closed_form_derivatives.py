@@ -138,16 +138,6 @@ class LinearCurvature:
             for (x, _, w), p in self._chunks_with_probabilities()
         )
 
-    def squared_gradient_sum(self) -> Tensor:
-        """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
-
-        def terms() -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-            for (x, y, w), p in self._chunks_with_probabilities():
-                slope = self._forms.to_output_gradient(p.numpy().copy(), y.numpy())
-                yield x.square(), torch.from_numpy(slope).square_(), w
-
-        return self._weighted_sum(terms())
-
     def _chunks_with_probabilities(
         self,
     ) -> Iterator[tuple[tuple[Tensor, Tensor, Tensor], Tensor]]:

@@ -32,11 +32,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import IMAGE_SCALE, as_float_inputs, gather_rows_as_floats
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    NonPositiveCurvatureError,
-    UnsupportedModelError,
-)
+from dfl_unlearn.errors import NonPositiveCurvatureError, UnsupportedModelError
 from dfl_unlearn.models.curvature.closed_form_derivatives import (
     LinearClosedForms,
     LinearCurvature,
@@ -53,7 +49,6 @@ from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 
 _CACHE_BYTES = 2**29  # inputs are cached as float64 up to this size
-_LARGEST_DIAGONAL = 4096
 Labels = Literal["data", "model"]
 
 PART_ROWS = 64  # samples whose gradients are in memory at once
@@ -301,22 +296,9 @@ class HessianOperator:
         return list(self._gradients()) if one else []
 
     def diagonal(self) -> Tensor:
-        """Return the exact diagonal ``(P,)``; linear models have a closed form.
-
-        Raises:
-            InvalidArgumentError: If another model has over 4096 parameters.
-        """
-        shift = self.objective.model.l2 + self.damping
-        if self._glm is not None:
-            return self._glm.diagonal() + shift
-        size = len(self.theta)
-        if size > _LARGEST_DIAGONAL:
-            raise InvalidArgumentError(
-                f"model: must have <= {_LARGEST_DIAGONAL} parameters for an exact "
-                f"diagonal, got {size}; use DiagonalFisher"
-            )
-        basis = torch.eye(size).to(self.theta)
-        return torch.stack([(self @ e)[i] for i, e in enumerate(basis)])
+        """Return the diagonal ``(P,)``, for a linear model only."""
+        assert self._glm is not None
+        return self._glm.diagonal() + (self.objective.model.l2 + self.damping)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -360,8 +342,7 @@ class DiagonalFisher:
 
     The entries are :math:`\sum_r w_r E_{y \sim p_\theta}[g_r(y)^2] + \lambda + \gamma`
     with labels drawn from the **model**. The expectation is exact for linear models;
-    others draw one label per sample. The labels of the **data** give the empirical
-    Fisher.
+    others draw one label per sample.
 
     ``values`` is ``(P,)`` float64; ``rows`` counts the per-sample gradients computed.
     """
@@ -379,7 +360,6 @@ class DiagonalFisher:
         rng: RngTree,
         request: str,
         sparsify: float | None = None,
-        labels: Labels = "model",
     ) -> "DiagonalFisher":
         """Return the diagonal at ``theta`` ``(P,)``, with ``damping`` added.
 
@@ -392,12 +372,7 @@ class DiagonalFisher:
         """
         home, theta = theta.device, objective.placed(theta).double()
         if (glm := objective._linear_curvature(theta)) is not None:
-            values = glm.diagonal() if labels == "model" else glm.squared_gradient_sum()
-        elif labels == "data":
-            values = torch.zeros_like(theta)
-            per_sample = PerSampleGradients(objective.model, theta)
-            for x, y, w in iter_small_float64_batches(objective, theta.device):
-                values += per_sample.squared_gradient_sum(x, y, w)
+            values = glm.diagonal()
         else:
             values = _sampled_fisher_diagonal(objective, theta, rng, request)
         values = values.to(home) + (objective.model.l2 + damping)
@@ -449,7 +424,7 @@ def check_labels_can_be_sampled(model: FlatModel, labels: Labels) -> None:
         raise UnsupportedModelError(
             "loss: must be cross-entropy, binary-logistic or squared-error where "
             "labels are drawn from the model, got 'custom'; use "
-            "curvature='empirical_fisher' or 'exact_cg'"
+            "curvature='exact_cg'"
         )
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import networkx as nx
 import numpy as np
 import pytest
+from message_events import events
 from networks import blobs, path4
 from oracles.event_clock import training_times
 
@@ -149,7 +150,7 @@ def test_nobody_waits_for_a_lost_message_but_its_sender_spent_the_line():
     star = Topology.from_graph(nx.star_graph(3))
     plan = faulty(MessageLoss(p=0.5), weight_policy="self")
     clock = training(star, faults=plan)
-    draws = FaultRealization.of(plan, star, RngTree(3))
+    draws = FaultRealization(plan, star, RngTree(3))
     clock.after(0)
     for leaf in (1, 2, 3):
         arrives = draws.at(0).delivers(0, leaf)
@@ -292,7 +293,7 @@ def test_all_reduces_take_the_time_of_their_steps_and_are_timed_once(
         for size in (4, 900):
             transport.work(work)
             transport.all_reduce("sum", size, 3)
-    for event in transport.log.events():
+    for event in events(transport.log):
         if len(event) == 2:
             stepwise.work(*event)
         else:

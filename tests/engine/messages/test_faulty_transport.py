@@ -33,7 +33,7 @@ from dfl_unlearn.topology.graph import Topology
 def transport_of(*models, graph=None, clock=0, patience=100, seed=0):
     topology = Topology.from_graph(nx.cycle_graph(6) if graph is None else graph)
     plan = FaultPlan(models=models, patience=patience)
-    draws = FaultRealization.of(plan, topology, RngTree(seed))
+    draws = FaultRealization(plan, topology, RngTree(seed))
     return FaultyTransport(topology, draws=draws, clock=clock, patience=patience)
 
 

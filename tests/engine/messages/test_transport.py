@@ -3,6 +3,7 @@ import json
 import networkx as nx
 import numpy as np
 import pytest
+from message_events import events
 from networks import path4
 
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
@@ -127,7 +128,7 @@ def test_a_sum_is_one_row_of_the_log_and_still_tells_every_message():
     assert [row.kind for row in log.transfers] == ["gradient", "product"]
     way = [(2, 1), (1, 0), (0, 1), (1, 2)]
     assert [(m.step, (m.source, m.target)) for m in log] == list(enumerate(2 * way))
-    assert [(*s, *t) for s, t, _ in log.events()] == 2 * way
+    assert [(*s, *t) for s, t, _ in events(log)] == 2 * way
     assert [row["step"] for row in log.rows()] == list(range(log.steps))
     assert log.max_edge_bytes() == 24 + 2 * HEADER_BYTES
     assert log.received(3).tolist() == [2, 4, 2]

@@ -94,7 +94,7 @@ def test_a_model_with_its_own_average_is_not_combined_another_way(monkeypatch):
 
 
 def test_faults_follow_when_the_workers_become_fewer():
-    faults = TrainingFaults(FaultRealization.of(ROUGH.faults, RING, RngTree(0)), 0)
+    faults = TrainingFaults(FaultRealization(ROUGH.faults, RING, RngTree(0)), 0)
     halves = faults.cut(0, np.split(np.arange(12), 2))
     (whole,) = faults.cut(0, [np.arange(12)])
     joined = np.concatenate([half.entries[0][1] for half in halves])

@@ -10,7 +10,6 @@ from torch import nn
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.kfac import KfacFisher
 from dfl_unlearn.models.curvature.objective_and_operators import (
-    DiagonalFisher,
     Objective,
     PerSampleGradients,
     predictive_label_probabilities,
@@ -64,28 +63,6 @@ def inverse_of(operator, size):
 
 
 # --- whole and by layers ---------------------------------------------------------
-
-
-@pytest.mark.parametrize("kind", ["mlp", "logistic", "binary", "ridge"])
-def test_the_empirical_diagonal_is_that_of_the_dense_one(kind):
-    labels = {"binary": LABELS % 2, "ridge": LABELS.double()}.get(kind, LABELS)
-    classes = {"binary": 2, "ridge": 0}.get(kind, 3)
-    name = {"mlp": "mlp", "ridge": "linear"}.get(kind, "logistic")
-    model = models.build(name, input_shape=(6,), num_classes=classes, l2=0.03)
-    objective = Objective(model=model, inputs=ROWS, labels=labels, weights=weights())
-    theta = start(model)
-    found = DiagonalFisher.at(
-        objective, theta, damping=0.2, rng=RngTree(0), request="r0", labels="data"
-    )
-
-    def loss(p, x, y):
-        return model.sample_losses(p, (x[None], y[None]))[0]
-
-    jacobian = torch.stack(
-        [torch.func.grad(loss)(theta, x, y) for x, y in zip(ROWS, labels, strict=True)]
-    )
-    expected = torch.from_numpy(weights()) @ jacobian.square() + SHIFT
-    np.testing.assert_allclose(found.values, expected, rtol=1e-12)
 
 
 def test_the_labels_of_a_row_share_its_weight():

@@ -95,11 +95,10 @@ def test_an_unknown_base_is_refused():
 
 
 def test_it_reads_and_serves_what_its_base_does():
-    for base in (SfRon(), Scrub(), Scrub(rewind=True), RandomLabel()):
+    for base in (SfRon(), Scrub(), RandomLabel()):
         method = DualOptim(base=base)
         assert method.uses == base.uses
         assert "class" in DualOptim(base="salun").kinds
-    assert DualOptim(base=Scrub(rewind=True)).kinds == {"samples"}
     assert getattr(DualOptim(), "claim", None) is None
 
 

@@ -6,7 +6,6 @@ import torch
 from one_peer import WIDTHS, act, samples, trained
 from oracles import soft_labels as oracle
 
-from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.l1_sparse import L1Sparse
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
@@ -20,13 +19,13 @@ def task():
 
 
 def test_the_penalty_fades_to_nothing():
-    method = L1Sparse(alpha=0.5, epochs=6, plain_epochs=2)
-    expected = [0.5, 0.375, 0.25, 0.125, 0.0, 0.0]
-    assert [method.penalty(e) for e in range(6)] == expected
+    method = L1Sparse(alpha=0.5, epochs=4)
+    expected = [0.5, 0.375, 0.25, 0.125]
+    assert [method.penalty(e) for e in range(4)] == expected
 
 
 def test_steps_are_those_of_the_second_implementation(task):
-    fields = {"alpha": 0.02, "epochs": 4, "plain_epochs": 1, "batch_size": None}
+    fields = {"alpha": 0.02, "epochs": 4, "batch_size": None}
     outcome = act(L1Sparse(optimizer=SGD, **fields), task)
     expected = oracle.descend(
         task.params.numpy(),
@@ -35,11 +34,11 @@ def test_steps_are_those_of_the_second_implementation(task):
         oracle.one_hot(task.retain.labels.numpy(), 3),
         rate=0.3,
         steps=4,
-        extra=lambda k, flat: 0.02 * max(0.0, 1 - k / 3) * np.sign(flat),
+        extra=lambda k, flat: 0.02 * (1 - k / 4) * np.sign(flat),
     )
     np.testing.assert_allclose(outcome.params, expected, rtol=1e-12, atol=1e-14)
     np.testing.assert_allclose(
-        outcome.trace["penalty"], [0.02, 0.02 * 2 / 3, 0.02 / 3, 0.0], atol=1e-16
+        outcome.trace["penalty"], [0.02, 0.015, 0.01, 0.005], atol=1e-16
     )
 
 
@@ -55,8 +54,3 @@ def test_a_penalty_makes_parameters_smaller(task):
         for alpha in (0.0, 1e-3, 1e-2)
     ]
     assert norms[0] > norms[1] > norms[2]
-
-
-def test_some_epoch_has_a_penalty():
-    with pytest.raises(InvalidHyperparameterError, match="plain_epochs"):
-        L1Sparse(epochs=3, plain_epochs=3)

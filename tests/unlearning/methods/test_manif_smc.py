@@ -77,7 +77,7 @@ def oracles(task, fresh, *, steps, **fields):
 @pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("normalize", [True, False])
-@pytest.mark.parametrize("margin", ["fixed", "midpoint_random", "smc"])
+@pytest.mark.parametrize("margin", ["fixed", "smc"])
 @pytest.mark.parametrize("variant", ["pull", "reference"])
 def test_the_steps_are_the_oracles(variant, margin, normalize, task, monkeypatch):
     take_nearest_positives(monkeypatch)
@@ -183,7 +183,6 @@ def test_labels_of_forgotten_rows_change_nothing(task):
     ("fields", "parts"),
     [
         ({}, {"retain_labels", "fresh_start"}),
-        ({"margin": "midpoint_random"}, {"fresh_start"}),
         ({"margin": "fixed"}, set()),
     ],
 )

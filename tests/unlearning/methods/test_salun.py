@@ -10,7 +10,6 @@ from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.methods.random_label import RandomLabel
 from dfl_unlearn.unlearning.methods.salun import SalUn, top_fraction_mask
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 HEAVY = LocalOptimizer(learning_rate=0.05, momentum=0.9, weight_decay=0.1)
 ADAMW = LocalOptimizer(kind="adamw", learning_rate=0.01, weight_decay=0.1)
@@ -41,35 +40,21 @@ def test_masked_weights_stay_to_the_bit_under_decay_and_momentum(wrapped, ratio,
     assert outcome.info["kept_weights"] == pytest.approx(ratio, abs=1 / len(moved))
 
 
-@pytest.mark.parametrize("score", ["forget", "difference"])
-def test_the_weights_that_move_have_the_largest_gradients(score):
-    method = SalUn(ratio=0.3, score=score, forget_batch_size=3, batch_size=7)
+def test_the_weights_that_move_have_the_largest_gradients():
+    method = SalUn(ratio=0.3, forget_batch_size=3, batch_size=7)
     task = task_of(method)
     wanted = gradient(lambda p: losses(p, task.forget).mean(), task.params).abs()
-    if score == "difference":
-        retained = gradient(lambda p: losses(p, task.retain).mean(), task.params)
-        wanted = wanted - retained.abs()
     moved = method.unlearn(task, RngTree(0)).params != task.params
     assert wanted[moved].min() >= wanted[~moved].max()
 
 
-def test_both_scores_choose_differently():
-    masks = []
-    for score in ("forget", "difference"):
-        work = LocalWork(task_of(SalUn()), RngTree(0))
-        SalUn(score=score).objectives(work)
-        masks.append(work.mask)
-    assert not torch.equal(*masks)
-
-
 def test_gradients_of_the_mask_are_counted():
     bare, masked = RandomLabel(epochs=1), SalUn(epochs=1)
-    both = SalUn(epochs=1, score="difference")
     counts = [
         each.unlearn(task_of(each), RngTree(0)).cost.sample_gradients
-        for each in (bare, masked, both)
+        for each in (bare, masked)
     ]
-    assert counts == [24, 24 + 4, 24 + 4 + 20]
+    assert counts == [24, 24 + 4]
 
 
 def test_with_every_weight_it_is_random_labels():
@@ -95,8 +80,3 @@ def test_the_largest_are_as_many_as_asked_whatever_ties_there_are(scores, ratio)
 def test_a_ratio_outside_its_range_is_refused(ratio):
     with pytest.raises(InvalidHyperparameterError, match=r"ratio: .*got"):
         SalUn(ratio=ratio)
-
-
-def test_an_unknown_score_is_refused():
-    with pytest.raises(ValueError, match="score: must be one of forget, difference"):
-        SalUn(score="size")

@@ -4,8 +4,7 @@ import pytest
 import torch
 from alternating_tasks import loop, losses, outputs, same, task_of
 
-from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.scrub import Scrub, mean_kl
@@ -110,46 +109,8 @@ def test_the_first_forget_pass_has_no_gradient():
     assert work.gradient(aims.forget_loss(task.forget, 0.0), 4).abs().max() < 1e-15
 
 
-def errors(p, rows):
-    return float((outputs(p, rows.inputs).argmax(1) != rows.labels).double().mean())
-
-
-def test_rewinding_takes_the_epoch_that_errs_like_rows_left_out():
-    fields = {"epochs": 12, "optimizer": SGD, "forget_learning_rate": 0.4}
-    method = Scrub(rewind=True, holdout=0.3, **fields)
-    task = task_of(method)
-    work = LocalWork(task, RngTree(0))
-    aims = method.objectives(work)
-    kept = {tuple(row.tolist()) for row in aims.retain.inputs}
-    left = [
-        k for k, x in enumerate(task.retain.inputs) if tuple(x.tolist()) not in kept
-    ]
-    assert len(left) == 6
-    reference = type(task.retain)(task.retain.inputs[left], task.retain.labels[left])
-
-    # The same rows without rewinding, stopped after every epoch.
-    alone = type(task)(**{**vars(task), "retain": aims.retain})
-    ends = []
-    for epochs in range(1, 13):
-        fields["epochs"] = epochs
-        ends.append(Scrub(**fields).unlearn(alone, RngTree(0)).params)
-    target = errors(ends[-1], reference)
-    gaps = [abs(errors(p, task.forget) - target) for p in ends]
-    best = max(k for k in range(12) if gaps[k] == min(gaps))
-    assert best != 11  # or this would not show anything
-    outcome = method.unlearn(task, RngTree(0))
-    assert torch.equal(outcome.params, ends[best])
-
-
-def test_only_rewinding_looks_at_forgotten_labels_and_only_for_samples():
+def test_it_does_not_look_at_forgotten_labels():
     assert "forget_labels" not in Scrub().uses
-    method = Scrub(rewind=True)
-    assert "forget_labels" in method.uses
-    task = task_of(method)
-    whole_class = type(task)(**{**vars(task), "request": ForgetRequest.class_(1)})
-    with pytest.raises(UnsupportedRequestError, match="supports samples, got kind 'c"):
-        method.unlearn(whole_class, RngTree(0))
-    Scrub(epochs=1).unlearn(whole_class, RngTree(0))
 
 
 @pytest.mark.parametrize(
@@ -158,7 +119,6 @@ def test_only_rewinding_looks_at_forgotten_labels_and_only_for_samples():
         ("alpha", -1),
         ("gamma", -0.5),
         ("temperature", 0),
-        ("holdout", 1),
         ("msteps", -1),
     ],
 )

@@ -18,8 +18,8 @@ from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.correction_dilution import (
     dilution_weights,
-    gossip_once,
     mean_losses,
+    mix_once,
 )
 
 SIZES = [30, 20, 25, 20, 24, 22]
@@ -104,7 +104,7 @@ def test_rounds_one_by_one_are_the_rounds_at_once(run):
     together, gradients = continue_training(run, data, run.state, 3)
     state, taken = run.state, 0
     for _ in range(3):
-        state, more = gossip_once(run, data, state, "train")
+        state, more = continue_training(run, data, state, 1)
         taken += more
     assert torch.equal(state.params, together.params)
     assert (state.round, taken) == (together.round, gradients)
@@ -121,8 +121,6 @@ def test_losses_are_those_of_each_model(run):
 
 
 def test_mixing_does_not_change_the_mean(run):
-    data = run.data.without(REQUEST.resolve(run.data))
     state = PeerState(params=run.state.params)
-    mixed, gradients = gossip_once(run, data, state, "mix")
-    assert gradients == 0
+    mixed = mix_once(run, state)
     torch.testing.assert_close(mixed.mean(), state.mean(), rtol=1e-12, atol=1e-12)

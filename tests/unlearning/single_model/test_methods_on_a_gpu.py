@@ -24,7 +24,6 @@ METHODS |= {
     "manif-smc, fixed": methods.build("manif-smc", variant="reference", margin="fixed"),
     "r2d, proximal": methods.build("r2d", start="proximal", steps=1),
     "r2d with noise": methods.build("r2d", epsilon=1.0, smoothness=9, gradient_bound=9),
-    "scrub with rewinding": methods.build("scrub", rewind=True),
     "unsir": methods.build("unsir", noise_steps=2),
     "manif-smc": methods.build("manif-smc", w_steps=1),
 }

@@ -168,7 +168,6 @@ def sample_token_route(
             clock=clock,
             restart=restart,
             relays=relays,
-            request_id=request_id,
             generator=generator,
         ).walk(hops)
         holders = np.array([h.holder for h in faulty.hops], dtype=np.int64)
@@ -210,9 +209,9 @@ def sample_laps(
         while len(order) < hops:
             order += next_lap()
     else:
-        faulty = FaultyLapSampler(
-            draws, topology, source, clock=clock, request_id=request_id
-        ).walk(hops, next_lap)
+        faulty = FaultyLapSampler(draws, topology, source, clock=clock).walk(
+            hops, next_lap
+        )
         order = [hop.holder for hop in faulty.hops]
     holders, members = np.array(order[:hops], dtype=np.int64), topology.members
     return Route(

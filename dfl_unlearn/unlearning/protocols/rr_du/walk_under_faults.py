@@ -21,7 +21,7 @@ known when the noise is calibrated.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -35,20 +35,6 @@ from dfl_unlearn.topology.random_walks import neighbour_sets, search_path
 Edge = tuple[int, int]
 
 _LAP_TIMEOUTS = 3  # a lap waits longer, since giving up an edge may skip many peers
-
-
-@dataclass
-class TokenGenerations:
-    """The newest token generation of each request that a peer knows."""
-
-    newest: dict[str, int] = field(default_factory=dict)
-
-    def accepts(self, request_id: str, generation: int) -> bool:
-        """Record a token's generation; return False if a newer one replaced it."""
-        if generation < self.newest.get(request_id, 0):
-            return False
-        self.newest[request_id] = generation
-        return True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,44 +100,34 @@ class _TokenDelivery:
     """Pass a token on under faults, round by round; subclasses choose its holders."""
 
     def __init__(
-        self,
-        draws: FaultRealization,
-        topology: Topology,
-        source: int,
-        *,
-        clock: int,
-        request_id: str,
+        self, draws: FaultRealization, topology: Topology, source: int, *, clock: int
     ) -> None:
         """Start at the source."""
         self._draws, self._topology = draws, topology
         self._neighbours = neighbour_sets(topology)
-        self._source, self._request = source, request_id
+        self._source = source
         self._timeout, self._patience = draws.plan.token_timeout, draws.plan.patience
-        self._clock, self._generation, self._dropped = clock, 0, 0
-        self._known = TokenGenerations()
+        self._clock, self._generation = clock, 0
         self._sends: list[PlannedSend] = []
         self._hops = [self._hop(source, parent=-1, restarted=True, begun=0)]
         self._at = 0
-        self._abandoned: list[tuple[int, int, int]] = []  # peer, generation, from round
+        self._abandoned: list[tuple[int, int]] = []  # peer, from round
 
     def _finish(self) -> FaultyWalk:
         """Return the hops so far, once a holder can broadcast."""
         self._ensure_holder_available()
-        self._count_stale_tokens()
         return FaultyWalk(
             hops=tuple(self._hops),
             sends=tuple(self._sends),
             last=self._at,
             end=self._clock,
-            dropped=self._dropped,
+            dropped=self._count_stale_tokens(),
         )
 
     # --- holders ---------------------------------------------------------------------
 
     def _hop(self, holder: int, *, parent: int, restarted: bool, begun: int) -> Hop:
         """Return a hop that starts now; its step waits for a straggler."""
-        accepted = self._known.accepts(self._request, self._generation)
-        assert accepted, "the newest token was dropped"
         t = self._clock
         while not self._draws.at(t).works[holder]:
             slow = self._draws.at(t).up[holder]
@@ -203,16 +179,15 @@ class _TokenDelivery:
 
     def _start_new_token_generation(self, peer: int) -> None:
         """Start a new generation; the peer may return with the old token."""
-        self._abandoned.append((peer, self._generation, self._clock))
+        self._abandoned.append((peer, self._clock))
         self._generation += 1
-        self._known.accepts(self._request, self._generation)
 
-    def _count_stale_tokens(self) -> None:
+    def _count_stale_tokens(self) -> int:
         """Count the older tokens whose holders came back during the walk."""
-        for peer, generation, begin in self._abandoned:
-            back = any(self._draws.at(t).up[peer] for t in range(begin, self._clock))
-            if back and not self._known.accepts(self._request, generation):
-                self._dropped += 1
+        return sum(
+            any(self._draws.at(t).up[peer] for t in range(begin, self._clock))
+            for peer, begin in self._abandoned
+        )
 
     # --- moves -----------------------------------------------------------------------
 
@@ -284,11 +259,10 @@ class FaultyWalkSampler(_TokenDelivery):
         clock: int,
         restart: float,
         relays: bool,
-        request_id: str,
         generator: np.random.Generator,
     ) -> None:
         """Start at the source."""
-        super().__init__(draws, topology, source, clock=clock, request_id=request_id)
+        super().__init__(draws, topology, source, clock=clock)
         self._chain, self._restart, self._generator = chain, restart, generator
         self._relays = relays
 

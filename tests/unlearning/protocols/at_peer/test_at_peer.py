@@ -17,6 +17,7 @@ from dfl_unlearn.engine.failures.fault_models import ScheduledChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.personal_state import PINNED
 from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
     MissingInputError,
     UnknownNameError,
     UnsupportedRequestError,
@@ -189,26 +190,9 @@ def test_a_delta_reaches_every_peer_once(run):
     assert told == set(range(6))
 
 
-def test_all_lets_the_others_tune_on_their_own_rows(run):
-    outcome = unlearn(run, REQUEST, AtPeer(method=TUNE, reentry="all"))
-    assert all(moved(run, outcome))
-    torch.testing.assert_close(
-        outcome.state.params[OWNER], run.state.params[OWNER] + change(run)
-    )
-    alone = unlearn(run, REQUEST, AtPeer(method=TUNE))
-    assert outcome.cost.steps_retain > alone.cost.steps_retain
-    assert not list(outcome.messages)
-
-
-def test_all_takes_a_counterpart_that_never_sees_forgotten_rows(run):
-    protocol = AtPeer(method=Ascent(), reentry="all")
-    assert all(moved(run, unlearn(run, REQUEST, protocol)))
-    assert AtPeer(method=Ascent(), reentry="all").neighbours_method == FineTune()
-
-
-def test_the_counterpart_of_a_method_on_the_past_is_itself():
-    protocol = AtPeer(method=Retrain(), reentry="all")
-    assert protocol.neighbours_method == Retrain()
+def test_all_is_refused_for_a_method_on_samples():
+    with pytest.raises(InvalidHyperparameterError, match="'all', which is for graph"):
+        AtPeer(method=TUNE, reentry="all")
 
 
 def test_a_pinned_change_is_used_by_its_owner_and_never_mixed(run):
@@ -269,7 +253,7 @@ def test_training_on_is_the_runs_own_training_on_what_is_kept(run):
 
 def test_messages_run_along_edges_only(run):
     edges = {tuple(edge) for edge in run.topology.edges.tolist()}
-    for reentry in ("requester", "delta", "all", "rewind_network"):
+    for reentry in ("requester", "delta", "rewind_network"):
         fields = {} if reentry == "rewind_network" else {"gossip_rounds": 1}
         method = Original() if reentry == "rewind_network" else TUNE
         outcome = unlearn(
@@ -319,8 +303,6 @@ def test_a_whole_peer_is_forgotten_by_methods_without_retained_rows_only(run):
     assert moved(run, outcome) == [i == 3 for i in range(6)]
     with pytest.raises(UnsupportedRequestError, match="got kind 'peer'"):
         unlearn(run, request, AtPeer(method=TUNE))
-    others = AtPeer(method=Ascent(), reentry="all")
-    assert all(moved(run, unlearn(run, request, others)))
 
 
 def test_an_owner_without_rows_left_is_named_with_the_way_out():
@@ -353,17 +335,12 @@ def test_a_class_is_forgotten_at_all_its_owners(run):
     )
 
 
-def test_a_peer_that_is_gone_takes_no_part_as_a_neighbour(run):
-    gone = unlearn(run, ForgetRequest.whole_peer(4), AtPeer(method=Ascent()))
-    after = gone.as_run()
-    outcome = unlearn(after, REQUEST, AtPeer(method=TUNE, reentry="all"))
-    assert moved(after, outcome) == [i != 4 for i in range(6)]
-
-
 # --- claims ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("reentry", sorted(set(get_args(Reentry)) - {"rewind_network"}))
+@pytest.mark.parametrize(
+    "reentry", sorted(set(get_args(Reentry)) - {"rewind_network", "all"})
+)
 def test_in_a_network_a_perfect_local_result_is_heuristic(reentry):
     """Retraining at one peer is exact alone; the network remembers."""
     run = network()
@@ -384,11 +361,6 @@ def test_a_method_cannot_talk_itself_out_of_the_network(run):
     assert owners == {f"peer:{OWNER}"}
     assert {entry.state for entry in outcome.ledger.entries} == {"committed"}
     assert not run.ledger.entries
-
-
-def test_neighbours_charge_nothing_to_the_owners_ledger(run):
-    outcome = unlearn(run, REQUEST, AtPeer(method=Noised(), reentry="all"))
-    assert {entry.owner for entry in outcome.ledger.entries} == {f"peer:{OWNER}"}
 
 
 def test_alone_the_methods_own_claim_stands():
@@ -436,19 +408,17 @@ def test_the_old_divisor_is_refused(run):
             unlearn(run, request, AtPeer(method=method, reentry=reentry))
 
 
-def test_a_budget_holds_at_every_peer(run):
-    protocol = AtPeer(
-        method=FineTune(epochs=9), reentry="all", budget=Budget(max_steps=1)
-    )
-    assert unlearn(run, REQUEST, protocol).cost.steps_retain == 6
+def test_a_budget_holds_at_the_owner(run):
+    protocol = AtPeer(method=FineTune(epochs=9), budget=Budget(max_steps=1))
+    assert unlearn(run, REQUEST, protocol).cost.steps_retain == 1
 
 
 def test_labels_tell_methods_and_reentries_apart():
     assert AtPeer(method=TUNE).label == "at-peer.fine-tune"
-    assert AtPeer(method=TUNE, reentry="all").label == "at-peer.fine-tune.all"
+    assert AtPeer(method=TUNE, reentry="delta").label == "at-peer.fine-tune.delta"
 
 
-@pytest.mark.parametrize("reentry", get_args(Reentry))
+@pytest.mark.parametrize("reentry", sorted(set(get_args(Reentry)) - {"all"}))
 def test_the_same_draws_give_the_same_bits(reentry, run):
     fields = {"reentry": reentry, "method": TUNE}
     if reentry == "rewind_network":
@@ -470,15 +440,6 @@ def test_a_pinned_change_claims_nothing_of_the_shared_model(method):
     assert pinned.certificate.status == "heuristic"
     assert any("shared model" in reason for reason in pinned.certificate.reasons)
     assert any("never sent" in line for line in pinned.certificate.exposure)
-
-
-def test_neighbours_add_no_noise_of_their_own():
-    run = opposed_run(peers=4)
-    protocol = AtPeer(method=R2d(epsilon=1.0), reentry="all")
-    request = ForgetRequest.samples(peer=0, indices=[0, 1])
-    outcome = unlearn(run, request, protocol)
-    assert {entry.owner for entry in outcome.ledger.entries} == {"peer:0"}
-    assert outcome.certificate.status == "heuristic"
 
 
 @pytest.mark.parametrize(
@@ -506,9 +467,9 @@ def test_alone_nothing_of_the_old_model_is_in_the_new_ones_rounding(reentry):
 
 
 def test_a_registered_name_is_the_method_with_its_defaults():
-    by_name = AtPeer(method="salun", reentry="all")
-    assert by_name == AtPeer(method=methods.build("salun"), reentry="all")
-    assert by_name.label == "at-peer.salun.all"
+    by_name = AtPeer(method="salun", reentry="delta")
+    assert by_name == AtPeer(method=methods.build("salun"), reentry="delta")
+    assert by_name.label == "at-peer.salun.delta"
     assert protocol_of(form_of(by_name)) == by_name
     with pytest.raises(UnknownNameError, match=r"method: 'salum' .*did you mean 'salu"):
         AtPeer(method="salum")

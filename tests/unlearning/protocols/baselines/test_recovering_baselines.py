@@ -22,7 +22,6 @@ from dfl_unlearn import (
     TrainedRun,
     Trigger,
     backdoored,
-    continue_training,
     simulate,
     unlearn,
 )
@@ -190,15 +189,6 @@ def test_one_negated_step_is_gradient_ascent_on_the_forget_set(network, request_
     outcome = unlearn(run, request_, NegatedUpdate(factor=2, recovery_rounds=0))
     assert_close(outcome.state.params, mean - 2 * update(run, batch, mean))
     assert outcome.cost.sample_gradients == gone.sum()
-
-
-def test_a_factor_of_minus_one_within_a_round_is_fedavg():
-    run = trained()
-    protocol = NegatedUpdate(factor=-1, within_round=True, recovery_rounds=0)
-    plain, _ = continue_training(run, run.data, run.state, 1)
-    outcome = unlearn(run, GOES, protocol)
-    assert_close(outcome.state.params, plain.params)
-    assert outcome.state.round == plain.round
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,6 @@ def test_a_random_walk_waits_detours_and_resumes_by_the_rules(plan, visit):
             clock=token.clock,
             restart=0.2,
             relays=visit == "relay",
-            request_id="r0",
             generator=ours,
         ).walk(20)
         token.walk(
@@ -88,9 +87,7 @@ def test_a_lap_bypasses_failed_edges_and_skips_unreachable_peers(plan):
     run, draws = run_and_faults(plan)
     order = [5, 2, 4, 6, 1, 3, 0]
     for token in tokens(draws):
-        sampler = FaultyLapSampler(
-            draws, run.topology, 0, clock=token.clock, request_id="r0"
-        )
+        sampler = FaultyLapSampler(draws, run.topology, 0, clock=token.clock)
         walk = sampler.walk(15, lambda: order)
         token.laps(order, 15)
         assert_same_route(walk, token)

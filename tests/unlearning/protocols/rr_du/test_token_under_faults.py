@@ -12,7 +12,6 @@ from dfl_unlearn import Lamri2026, NewtonFisher, RrDu, unlearn
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
-from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import TokenGenerations
 
 WALK = RrDu(hops=40)
 
@@ -109,15 +108,6 @@ def test_an_older_token_that_comes_back_is_dropped():
     assert outcome.progress.dropped == 1
     assert outcome.progress.applied[held.holder] > 0
     assert outcome.status == "complete"
-
-
-def test_of_two_tokens_of_a_request_the_newer_one_lives():
-    known = TokenGenerations()
-    assert known.accepts("r0", 0)
-    assert known.accepts("r0", 1)
-    assert not known.accepts("r0", 0)
-    assert known.accepts("r0", 1)
-    assert known.accepts("r1", 0)
 
 
 def test_a_holder_that_is_back_in_time_goes_on():
