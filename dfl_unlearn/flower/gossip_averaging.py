@@ -53,7 +53,7 @@ def resolve_schedule(
     elif isinstance(given, ChangingNetwork):  # size, edges and seed may be unset
         anybody = load_topology("complete", n=given.n or peers or DEFAULT_PEERS)
         found = given.fitted(anybody, seed)
-    elif hasattr(given, "connected_within"):
+    elif hasattr(given, "stochastic"):
         found = given
     else:
         try:

@@ -51,17 +51,12 @@ class TopologySchedule(Protocol):
 
     Attributes:
         n: Number of peers, the same in every round.
-        connected_within: Number of consecutive rounds whose union of edges is always
-            connected; infinite if there is no such guarantee.
         stochastic: Whether every round's weights are ``doubly``, ``row`` or ``column``
             stochastic.
     """
 
     @property
     def n(self) -> int: ...  # noqa: D102
-
-    @property
-    def connected_within(self) -> float: ...  # noqa: D102
 
     @property
     def stochastic(self) -> Stochastic: ...  # noqa: D102
@@ -339,11 +334,6 @@ class Topology:
     def directed(self) -> bool:
         """Whether an edge carries messages in one direction only."""
         return bool(self.graph.is_directed())
-
-    @property
-    def connected_within(self) -> int:
-        """Number of rounds whose union is connected: always 1."""
-        return 1
 
     def at(self, t: int) -> "Topology":
         """Return the topology of gossip round ``t``, which is always this one."""

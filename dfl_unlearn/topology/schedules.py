@@ -54,11 +54,6 @@ class Constant:
         return self.topology.n
 
     @property
-    def connected_within(self) -> int:
-        """Number of rounds whose union is connected: always 1."""
-        return 1
-
-    @property
     def stochastic(self) -> Stochastic:
         """Whether the weights are doubly, row or column stochastic."""
         return self.topology.stochastic
@@ -98,7 +93,8 @@ class TopologySequence:
                 "topologies: must all have rows or all have columns that sum to 1, got "
                 "some of each; use one mixing rule"
             )
-        if not self._union_is_connected(0, len(self.topologies)):
+        union = sum(topology.weights for topology in self.topologies)
+        if connected_components(union, connection="strong")[0] != 1:
             raise DisconnectedGraphError(
                 "topologies: must be connected together, got peers that never reach "
                 "each other; add a topology with the missing edges"
@@ -109,16 +105,6 @@ class TopologySequence:
         """Number of peers."""
         return self.topologies[0].n
 
-    @cached_property
-    def connected_within(self) -> int:
-        """Number of consecutive rounds whose union is always connected."""
-        period = len(self.topologies)
-        return next(
-            rounds
-            for rounds in range(1, period + 1)
-            if all(self._union_is_connected(start, rounds) for start in range(period))
-        )
-
     @property
     def stochastic(self) -> Stochastic:
         """Whether every round's weights are doubly, row or column stochastic."""
@@ -128,11 +114,6 @@ class TopologySequence:
     def at(self, t: int) -> Topology:
         """Return the topology of gossip round ``t``."""
         return self.topologies[t % len(self.topologies)]
-
-    def _union_is_connected(self, start: int, rounds: int) -> bool:
-        """Return whether the union of some rounds is strongly connected."""
-        union = sum(self.at(t).weights for t in range(start, start + rounds))
-        return bool(connected_components(union, connection="strong")[0] == 1)
 
 
 @schedules.register("one-peer-exponential")
@@ -152,11 +133,6 @@ class OnePeerExponential(ChangingNetwork):
         >>> OnePeerExponential(n=4).at(1).edges.tolist()
         [[0, 2], [1, 3], [2, 0], [3, 1]]
     """
-
-    @property
-    def connected_within(self) -> int:
-        """Number of consecutive rounds whose union is always connected."""
-        return self._sequence.connected_within
 
     def network(self, t: int) -> Topology:
         """Return the topology of round ``t``, with one arc to and from each peer."""

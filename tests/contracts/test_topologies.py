@@ -85,7 +85,6 @@ def test_a_schedule_gives_networks_of_one_size_and_kind(name):
     known = inspect.signature(schedules.get(name)).parameters
     schedule = schedules.build(name, **{k: v for k, v in fields.items() if k in known})
     assert schedule.n == 8
-    assert schedule.connected_within >= 1
     for t in range(5):
         network = schedule.at(t)
         assert network.n == schedule.n

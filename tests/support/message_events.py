@@ -1,6 +1,8 @@
 """A message log step by step, for comparison with a plain loop."""
 
-from dfl_unlearn.engine.messages.log import Transfer
+import numpy as np
+
+from dfl_unlearn.engine.messages.log import SERVER, Transfer
 
 
 def events(log):
@@ -10,3 +12,17 @@ def events(log):
             yield from ((*edges, event.nbytes) for edges in event.delivered_steps())
         else:
             yield event
+
+
+def works(log):
+    """Return the recorded computation: peers and their per-sample gradients."""
+    return [event for event in events(log) if len(event) == 2]
+
+
+def received_by_peer(log, n):
+    """Return how many messages each peer received, duplicates included."""
+    counts = np.zeros(n, dtype=np.int64)
+    for row in log.transfers:
+        for _, targets in row.delivered_steps():
+            np.add.at(counts, targets[targets != SERVER], 1)
+    return counts

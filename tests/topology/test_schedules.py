@@ -19,17 +19,12 @@ def test_a_constant_schedule_gives_the_same_network_every_round():
     schedule = schedules.build("constant", topology=ring)
     assert isinstance(schedule, Constant)
     assert all(schedule.at(t) is ring for t in (0, 1, 1000))
-    assert (schedule.n, schedule.connected_within, schedule.stochastic) == (
-        6,
-        1,
-        "doubly",
-    )
+    assert (schedule.n, schedule.stochastic) == (6, "doubly")
 
 
 def test_a_network_is_its_own_schedule():
     ring = load_topology("ring", n=6)
     assert ring.at(7) is ring
-    assert ring.connected_within == 1
 
 
 def test_a_schedule_needs_a_network():
@@ -41,11 +36,7 @@ def test_networks_take_turns():
     networks = tuple(load_topology(name, n=6) for name in ("ring", "star", "path"))
     schedule = schedules.build("sequence", topologies=networks)
     assert [schedule.at(t) for t in range(7)] == [*networks, *networks, networks[0]]
-    assert (schedule.n, schedule.connected_within, schedule.stochastic) == (
-        6,
-        1,
-        "doubly",
-    )
+    assert (schedule.n, schedule.stochastic) == (6, "doubly")
 
 
 @pytest.mark.parametrize(("n", "rounds"), [(2, 1), (4, 2), (5, 3), (6, 3), (16, 4)])
@@ -60,12 +51,6 @@ def test_one_peer_a_round_averages_exactly_with_a_power_of_two(n, rounds):
     exact = n & (n - 1) == 0
     assert (np.abs(product - 1 / n).max() == 0) == exact
     assert schedule.at(rounds) is schedule.at(0)
-
-
-def test_how_many_rounds_reach_everybody():
-    # By jumps of 2 alone even peers never hear of odd ones.
-    assert OnePeerExponential(n=4).connected_within == 2
-    assert OnePeerExponential(n=6).connected_within == 3
 
 
 def test_networks_that_do_not_belong_together_are_refused():

@@ -147,11 +147,6 @@ class MessageLog:
         """
         self._works.append((len(self.transfers), peers, samples))
 
-    @property
-    def works(self) -> list[tuple[NDArray[np.int64], NDArray[np.float64]]]:
-        """The recorded computation, in order: peers and their per-sample gradients."""
-        return [(peers, samples) for _, peers, samples in self._works]
-
     def sample_gradients_per_peer(self, n: int) -> NDArray[np.float64]:
         """Return the per-sample gradients of each of ``n`` peers, shape ``(n,)``."""
         each = np.zeros(n)
@@ -209,17 +204,6 @@ class MessageLog:
     def view(self, observer: int) -> list[Message]:
         """Return the messages that a peer sent or received."""
         return [m for m in self if observer in (m.source, m.target)]
-
-    def received(self, n: int) -> NDArray[np.int64]:
-        """Return how many messages each of ``n`` peers received, shape ``(n,)``.
-
-        Lost messages do not count; duplicates do.
-        """
-        counts = np.zeros(n, dtype=np.int64)
-        for row in self.transfers:
-            for _, targets in row.delivered_steps():
-                np.add.at(counts, targets[targets != SERVER], 1)
-        return counts
 
     def max_edge_bytes(self) -> int:
         """Return the maximum number of bytes sent over any directed edge."""

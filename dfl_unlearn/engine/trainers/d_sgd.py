@@ -41,10 +41,9 @@ class DSgd(StatelessTrainer):
 
     ``dfl-unlearn list trainers --verbose`` says which trainers a protocol supports with
     its default settings. Some options need this trainer: ``fine-tune`` with an
-    ``epsilon``, ``newton-fisher`` with ``target="dsgd_fixed_point"``, and a certified
-    rewind of the last rounds with ``AtPeer(reentry="rewind_network")``. Neither
-    ``rewind_network`` nor ``short-retrain`` supports private training or Flower
-    clients.
+    ``epsilon``, and a certified rewind of the last rounds with
+    ``AtPeer(reentry="rewind_network")``. Neither ``rewind_network`` nor
+    ``short-retrain`` supports private training or Flower clients.
 
     Attributes:
         form: ``atc`` mixes after the local steps; ``cta`` adds the local update to the

@@ -327,11 +327,6 @@ class ReweightedSchedule:
         self.n = schedule.n
 
     @property
-    def connected_within(self) -> float:
-        """The value of the wrapped schedule."""
-        return self._schedule.connected_within
-
-    @property
     def stochastic(self) -> "Stochastic":
         """Whether the trainer's weights are row, column or doubly stochastic."""
         return self.at(0).stochastic

@@ -61,11 +61,6 @@ class BaseGraph(ChangingNetwork):
         """Number of rounds, from round 0, to the exact average; they then repeat."""
         return len(self._mixing_matrices)
 
-    @property
-    def connected_within(self) -> int:
-        """Number of rounds whose union is always connected."""
-        return self.period
-
     def network(self, t: int) -> Topology:
         """Return the topology of round ``t``, with symmetric weights."""
         return topology_from_mixing_matrix(

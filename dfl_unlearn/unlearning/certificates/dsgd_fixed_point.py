@@ -24,7 +24,6 @@ by :math:`\mu` and L, so that only neighbours communicate.
 """
 
 import math
-from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
@@ -34,12 +33,8 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.trainers.dsgd_assumptions import (
-    deviations_from_dsgd,
-    why_dsgd_theory_fails,
-)
+from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
@@ -82,15 +77,6 @@ SETTINGS = (
 """Error text that follows the names returned by ``fixed_point_violations``."""
 
 
-def check_is_dsgd(config: SimulationConfig, rule: str) -> None:
-    """Reject training other than D-SGD; ``rule`` is the start of the message."""
-    if found := deviations_from_dsgd(config):
-        raise UnsupportedRequestError(
-            f"{rule} for a run trained with {' and '.join(found.values())}; it is "
-            "derived for d-sgd"
-        )
-
-
 class FixedPointEquation:
     """The fixed-point equation R(X) = 0 of a run's training on a dataset.
 
@@ -102,8 +88,8 @@ class FixedPointEquation:
         """Set up the equation on ``data``, by default the run's own data."""
         if violations := fixed_point_violations(run):
             raise UnsupportedRequestError(
-                "target: must not be 'dsgd_fixed_point' for this run, got a training "
-                f"whose {', '.join(violations)} {SETTINGS}; use target='consensus'"
+                "run: must have a known fixed point, got a training whose "
+                f"{', '.join(violations)} {SETTINGS}"
             )
         self._run = run
         self._data = run.data if data is None else data
@@ -186,9 +172,8 @@ class FixedPointEquation:
             least = max(least, float(np.linalg.eigvalsh(low)[0]) * (1 - 1e-9) - 1e-14)
         if not least > 0:
             raise UnsupportedRequestError(
-                f"target: must be 'consensus' for a network of {topology.n} peers of "
-                "which one holds no samples, got 'dsgd_fixed_point'; no bound is "
-                "known for this case"
+                f"data: must have samples at each of the {topology.n} peers, got one "
+                "without; no bound on the distance to the fixed point is known then"
             )
         smooth = float(self._scale.max()) * self._retain_set_smoothness()
         return least, spread + self.rate * smooth + float(decay.max())
@@ -205,31 +190,13 @@ class FixedPointEquation:
         return float(constants["smoothness"].value) - model.l2
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
-class StackedPath:
-    """Result of Newton's method on the stack of all peers' models.
-
-    Attributes:
-        state: The last point, shape ``(N, P)`` float64.
-        residuals: ``|R|`` (Frobenius) at the start and after every step.
-        evaluations: Evaluations of R; each takes one exchange with the neighbours.
-        gossip_rounds: Rounds of the linear solver; one exchange and one Hessian
-            product at every peer each.
-    """
-
-    state: Tensor
-    residuals: tuple[float, ...]
-    evaluations: int
-    gossip_rounds: int
-
-
 def solve_newton_system_by_gossip(
     equation: FixedPointEquation, state: Tensor, right: Tensor, *, tolerance: float
-) -> tuple[Tensor, int]:
+) -> Tensor:
     """Solve (I - W + rate H) D = right using only exchanges between neighbours.
 
-    ``state``, ``right`` (float64) and D have shape ``(N, P)``. Returns D and the number
-    of rounds, which depends only on the eigenvalue bounds and the tolerance.
+    ``state``, ``right`` (float64) and D have shape ``(N, P)``. The number of rounds
+    depends only on the eigenvalue bounds and the tolerance.
     """
     low, high = equation.contraction, equation.largest
     high = max(high, low * (1 + 1e-9))
@@ -247,7 +214,7 @@ def solve_newton_system_by_gossip(
         rest -= equation.product(state, step)
         rho, old = 1 / (2 * ratio - rho), rho
         step = rho * old * step + 2 * rho / half * rest
-    return solution, rounds
+    return solution
 
 
 def newton_solve_fixed_point(
@@ -255,38 +222,27 @@ def newton_solve_fixed_point(
     state: Tensor,
     *,
     target: float,
-    least_steps: int = 1,
     most_steps: int = 10,
     tolerance: float = 1e-3,
-) -> StackedPath:
+) -> Tensor:
     """Take Newton steps on R from ``state`` until its norm is at most ``target``.
 
     A step that would increase the norm is halved, up to 30 times. ``tolerance``
-    applies to each linear solve. After ``most_steps`` the last residual may still
-    exceed the target; the caller must check it.
+    applies to each linear solve. Returns the last point, ``(N, P)`` float64. After
+    ``most_steps`` its residual may still exceed the target; the caller must check it.
     """
     x = state.double().clone()
     rest = equation.residual(x)
-    norms, evaluations, rounds = [float(rest.norm())], 1, 0
     for step in range(most_steps):
-        if norms[-1] == 0.0 or (step >= least_steps and norms[-1] <= target):
+        before = float(rest.norm())
+        if before == 0.0 or (step > 0 and before <= target):
             break
-        move, taken = solve_newton_system_by_gossip(
-            equation, x, -rest, tolerance=tolerance
-        )
-        rounds += taken
+        move = solve_newton_system_by_gossip(equation, x, -rest, tolerance=tolerance)
         for halving in range(31):
             candidate = x + move * 0.5**halving
             new = equation.residual(candidate)
-            evaluations += 1
             norm = float(new.norm())
-            if norm < norms[-1] or norm <= target:
+            if norm < before or norm <= target:
                 break
         x, rest = candidate, new
-        norms.append(norm)
-    return StackedPath(
-        state=x,
-        residuals=tuple(norms),
-        evaluations=evaluations,
-        gossip_rounds=rounds,
-    )
+    return x

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import networkx as nx
 import numpy as np
 import pytest
-from message_events import events
+from message_events import events, works
 from networks import blobs, path4
 from oracles.event_clock import training_times
 
@@ -366,7 +366,7 @@ def test_the_clock_is_in_the_history_and_in_no_digest(run):
 )
 def test_every_gradient_of_a_protocol_is_placed_at_a_peer(run, protocol):
     outcome = unlearn(run, REQUEST, protocol)
-    placed = sum(float(samples.sum()) for _, samples in outcome.messages.works)
+    placed = sum(float(samples.sum()) for _, samples in works(outcome.messages))
     cost = outcome.cost
     assert placed == pytest.approx(cost.gradient_evaluations, abs=cost.rounds / 2)
     pace = UNLIKE.pace(4, run.rng)

@@ -3,6 +3,7 @@
 import networkx as nx
 import numpy as np
 import pytest
+from message_events import received_by_peer
 
 from dfl_unlearn.engine.failures.plan import (
     Delay,
@@ -241,7 +242,10 @@ def test_a_log_with_rounds_is_read_back_as_it_was():
     for row in transport.log.rows():
         back.append_row(row)
     assert list(back) == list(transport.log)
-    assert back.received(6).tolist() == transport.log.received(6).tolist()
+    assert (
+        received_by_peer(back, 6).tolist()
+        == received_by_peer(transport.log, 6).tolist()
+    )
     assert back.nbytes == transport.sends * (8 + HEADER_BYTES)
 
 

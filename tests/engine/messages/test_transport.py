@@ -3,7 +3,7 @@ import json
 import networkx as nx
 import numpy as np
 import pytest
-from message_events import events
+from message_events import events, received_by_peer
 from networks import path4
 
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
@@ -37,7 +37,7 @@ def test_a_flood_sends_two_messages_an_edge_less_a_tree(name, source):
     steps = transport.broadcast(source, "model", 100, "flood")
     assert len(transport.log) == expected
     assert steps == nx.eccentricity(graph, source)
-    received = transport.log.received(len(graph))
+    received = received_by_peer(transport.log, len(graph))
     assert (np.delete(received, source) >= 1).all()
 
 
@@ -46,7 +46,7 @@ def test_a_tree_reaches_everyone_once(name):
     graph, _ = GRAPHS[name]
     transport = Transport(topology_of(graph))
     transport.broadcast(0, "model", 100, "tree")
-    received = transport.log.received(len(graph))
+    received = received_by_peer(transport.log, len(graph))
     assert received[0] == 0
     assert (received[1:] == 1).all()
     assert transport.log.nbytes == (len(graph) - 1) * (100 + HEADER_BYTES)
@@ -131,7 +131,7 @@ def test_a_sum_is_one_row_of_the_log_and_still_tells_every_message():
     assert [(*s, *t) for s, t, _ in events(log)] == 2 * way
     assert [row["step"] for row in log.rows()] == list(range(log.steps))
     assert log.max_edge_bytes() == 24 + 2 * HEADER_BYTES
-    assert log.received(3).tolist() == [2, 4, 2]
+    assert received_by_peer(log, 3).tolist() == [2, 4, 2]
 
 
 def test_a_second_sum_along_one_tree_still_refuses_an_old_model():

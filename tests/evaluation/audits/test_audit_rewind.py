@@ -185,7 +185,7 @@ def test_what_has_no_such_certifier_is_refused(run):
     local = LocalSteps(batch_size=8, learning_rate=0.5, clip_norm=0.2)
     refused(opposed_run(local=local), METHOD, "batch_size=8")
     refused(opposed_run(peers=2), METHOD, "2 peers, reentry='requester'")
-    refused(run, METHOD, "reentry='all'", reentry="all")
+    refused(run, METHOD, "reentry='delta'", reentry="delta")
     gone = run.replaced(data=run.data.without(ForgetRequest.samples(0, indices=[9])))
     refused(gone, METHOD, "1 samples removed")
     refused(replace(run, record=None), METHOD, "a run with a record, got none")

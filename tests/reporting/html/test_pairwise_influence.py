@@ -77,7 +77,7 @@ def test_a_small_run_is_followed_exactly_from_every_peer():
 class RingThenComplete:
     """Two networks in turn; hops are those of the first."""
 
-    n, connected_within, stochastic = 6, 1, "doubly"
+    n, stochastic = 6, "doubly"
 
     def __init__(self):
         self.networks = load_topology("ring", n=6), load_topology("complete", n=6)

@@ -67,7 +67,7 @@ def test_the_removal_shows_in_the_owners_block_alone(trained):
 def test_one_newton_step_equals_the_retrained_point(trained):
     equation = kept(trained)
     x = trained.state.params
-    move, _ = solve_newton_system_by_gossip(
+    move = solve_newton_system_by_gossip(
         equation, x, -equation.residual(x), tolerance=1e-17
     )
     np.testing.assert_allclose(x + move, RETAINED, atol=5e-11)
@@ -116,7 +116,7 @@ def test_descent_to_delete_has_the_known_distance_and_bound(
     rest = newton_solve_fixed_point(
         equation, state.params, target=1e-16, tolerance=1e-16
     )
-    distance = float((state.params - rest.state).norm())
+    distance = float((state.params - rest).norm())
     np.testing.assert_allclose(distance, true, atol=5e-10)
 
 
@@ -149,13 +149,13 @@ def test_the_bounds_are_never_below_the_true_distance(
     )
     left = run.data.without(request)
     equation = FixedPointEquation(run, left)
-    path = newton_solve_fixed_point(
+    rest = newton_solve_fixed_point(
         equation, run.state.params, target=1e-13, tolerance=1e-2
     )
-    assert path.residuals[-1] <= 1e-13
+    assert equation.residual(rest).norm() <= 1e-13
     start = PeerState(params=run.state.params, round=10)
     state, _ = continue_training(run, left, start, rounds)
-    distance = float((state.params - path.state).norm())
+    distance = float((state.params - rest).norm())
     descent = DescentBounds.of(equation, start, state, rounds)
     assert distance <= descent.distance + 1e-9
     assert equation.factor >= 1 or distance <= descent.predicted + 1e-9
@@ -196,11 +196,11 @@ def test_the_jacobian_is_the_residuals_derivative():
         ({"model": "mlp"}, "model"),
     ],
 )
-def test_other_training_is_refused_and_pointed_to_consensus(fields, named):
+def test_other_training_is_refused(fields, named):
     topology = load_topology(fields.pop("topology", "ring"), n=5)
     model, form = fields.pop("model", "logistic"), fields.pop("form", "cta")
     local = LocalSteps(**{"batch_size": None, **fields})
     config = replace(full_batch(form, rounds=2), local=local)
     run = simulate(topology, blobs([4] * 5, dtype=np.float64), model, config)
-    with pytest.raises(UnsupportedRequestError, match=f"{named}.*target='consensus'"):
+    with pytest.raises(UnsupportedRequestError, match=f"{named}.*differs from"):
         FixedPointEquation(run)

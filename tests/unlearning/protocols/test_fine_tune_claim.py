@@ -72,7 +72,7 @@ def test_the_certificate_stands_on_the_known_descent(trained, rounds, true, boun
     tuned, _ = continue_training(
         trained, trained.data.without(REQUEST), trained.state, rounds
     )
-    distance = float((tuned.params - rest(trained, REQUEST).state).norm())
+    distance = float((tuned.params - rest(trained, REQUEST)).norm())
     assert distance == pytest.approx(true, abs=5e-10)
     assert distance <= measured(outcome, "distance to the exact fixed point") <= bound
     told = f"descent to delete bounds the distance by {bound:.6g}"

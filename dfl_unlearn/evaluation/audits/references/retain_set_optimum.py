@@ -107,7 +107,7 @@ def _solve_fixed_point(run: TrainedRun, data: PeerData) -> Tensor:
         return flat.view(n, size)
     return newton_solve_fixed_point(
         equation, start, target=1e-13, most_steps=50, tolerance=1e-8
-    ).state
+    )
 
 
 def _fixed_point_jacobian(run: TrainedRun, data: PeerData, rows: Tensor) -> Tensor:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from message_events import received_by_peer
 from networks import blobs
 from worlds import REQUEST, trained
 
@@ -98,7 +99,7 @@ def test_every_message_goes_to_the_server_or_comes_from_it(send, count):
     transport = Transport(load_topology("server", n=6))
     send(transport)
     assert len(transport.log.view(SERVER)) == len(transport.log) == count
-    assert transport.log.received(6).max() == 1
+    assert received_by_peer(transport.log, 6).max() == 1
 
 
 def test_the_server_is_not_taken_for_the_last_peer():

@@ -233,8 +233,8 @@ class Stack:
 
 
 @pytest.mark.parametrize("kind", ["samples", "two peers"])
-@pytest.mark.parametrize(("cap", "least_steps"), [(CAP, 2), (1e-4, 1)])
-def test_the_stack_takes_the_steps_of_d9(kind, cap, least_steps, monkeypatch):
+@pytest.mark.parametrize("cap", [CAP, 1e-4])
+def test_the_stack_takes_the_steps_of_d9(kind, cap, monkeypatch):
     monkeypatch.setattr(dsgd_fixed_point, "_CHUNK_PEERS", 2)
     stack = Stack(kind)
     assert 0.5e-9 < 1 - stack.equation.contraction / stack.low < 2e-9
@@ -242,15 +242,15 @@ def test_the_stack_takes_the_steps_of_d9(kind, cap, least_steps, monkeypatch):
     assert_close(stack.equation.factor, max(1 - stack.low, stack.high - 1))
     models = stack.removal.models
     degrees = []
-    while len(degrees) < least_steps or norm(stack.residual(models)) / stack.low > cap:
+    while not degrees or norm(stack.residual(models)) / stack.low > cap:
         move, degree = stack.step(models)
         models = models + move
         degrees.append(degree)
     start = torch.from_numpy(stack.removal.models)
-    path = dsgd_fixed_point.newton_solve_fixed_point(
-        stack.equation, start, target=cap * stack.low, least_steps=least_steps
+    found = dsgd_fixed_point.newton_solve_fixed_point(
+        stack.equation, start, target=cap * stack.low
     )
-    assert_close(path.state, models)
+    assert_close(found, models)
 
 
 def test_a_step_of_the_stack_is_halved_until_the_residual_falls(monkeypatch):
@@ -260,13 +260,12 @@ def test_a_step_of_the_stack_is_halved_until_the_residual_falls(monkeypatch):
     monkeypatch.setattr(
         dsgd_fixed_point,
         "solve_newton_system_by_gossip",
-        lambda *_, **__: (torch.from_numpy(11 * move), 1),
+        lambda *_, **__: torch.from_numpy(11 * move),
     )
-    path = dsgd_fixed_point.newton_solve_fixed_point(
+    found = dsgd_fixed_point.newton_solve_fixed_point(
         stack.equation, torch.from_numpy(models), target=0.0, most_steps=1
     )
-    assert_close(path.state, models + 11 / 8 * move)
-    assert path.evaluations == 5
+    assert_close(found, models + 11 / 8 * move)
 
 
 def test_a_large_stack_is_bounded_by_gershgorins_circles(monkeypatch):

@@ -10,6 +10,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from message_events import received_by_peer
 from minimizer import exact_minimizer
 from networks import blobs, full_batch, l6_data, logistic4
 from noises import measured, noise_of, share_noise
@@ -470,7 +471,7 @@ def test_a_peer_that_gave_everything_back_relays(run):
     outcome = unlearn(run, ForgetRequest.whole_peer(3), NewtonFisher(recovery_rounds=2))
     assert outcome.certificate.status == "certified"
     assert outcome.as_run().data.retained[3] == 0
-    received = outcome.messages.received(5)
+    received = received_by_peer(outcome.messages, 5)
     assert (received > 0).all()
     again = unlearn(outcome.as_run(), REQUEST, NewtonFisher())
     assert again.certificate.status == "certified"

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from message_events import works
 from noises import measured, noise_of
 from numpy.linalg import norm
 from uneven_network import OWNER, N, Removal, every_removal
@@ -50,5 +51,5 @@ def test_a_stationary_step_counts_the_fisher_pass_and_the_reweighted_samples(
     # The last pass measures the distance for the certificate.
     expected = steps * (retained + np.bincount(OWNER, reweighted)) + retained
     assert outcome.cost.sample_gradients == expected.sum()
-    by_peer = sum(work for _, work in outcome.messages.works)
+    by_peer = sum(work for _, work in works(outcome.messages))
     np.testing.assert_allclose(by_peer, expected)
