@@ -299,7 +299,8 @@ def _check_forget_set(request: ResolvedRequest, data: PeerData) -> None:
 def _holds_nothing(peer: int) -> str:
     return (
         f"peers: must still hold something to forget, got peer {name_of(peer)} with "
-        "no samples left; its data are forgotten already, or it never had any"
+        "no samples left; its data are forgotten already, or it never had any. For an "
+        "exact guarantee on forgotten data, serve the next request with 'retrain'"
     )
 
 

@@ -166,3 +166,21 @@ def test_a_crowded_comparison_breaks_no_word_of_a_title(run):
 def test_a_dictionary_names_the_rows(run):
     result = compare(run, ForgetRequest.whole_peer(1), {"baseline": "retrain"})
     assert list(result) == ["baseline"]
+
+
+def test_a_summary_names_no_protocol_or_epsilon_that_was_not_used(run):
+    assert "none is needed" in str(unlearn(run, [], "retrain"))
+    request = ForgetRequest.whole_peer("alp")
+    ridge = simulate(nx.Graph(EDGES), run.data, "ridge-head")
+    assert "epsilon" not in str(unlearn(ridge, request, "one-shot-newton"))
+    assert "epsilon=1" in str(unlearn(run, request, "one-shot-newton"))
+
+
+def test_a_repeated_withdrawal_names_the_way_to_an_exact_guarantee(run):
+    request = ForgetRequest.whole_peer("alp")
+    tuned = unlearn(run, request, "fine-tune").as_run()
+    with pytest.raises(DflUnlearnError, match="serve the next request with 'retrain'"):
+        unlearn(tuned, request, "retrain")
+    later = unlearn(tuned, ForgetRequest.samples("east", [0]), "retrain").as_run()
+    said = " ".join(str(later.privacy_by_peer()).split())
+    assert "r0 of peer alp: covered by the retraining of r1 (exact)" in said

@@ -44,10 +44,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         facts["forgotten"] += f" ({size})"
     facts["forgotten"] += describe_arrival(request.round)
     facts["forgotten"] += f", request {request.request_id or '-'}"
-    is_held_out = request.is_nothing and request.test_items
-    facts["protocol"] = (
-        "none is needed" if is_held_out else format_protocol(outcome.protocol)
-    )
+    protocol = format_protocol(outcome.protocol, is_exact=outcome.guarantee.is_exact)
+    facts["protocol"] = "none is needed" if request.is_nothing else protocol
     facts["certificate"] = format_guarantee(outcome)
     if outcome.refutation:
         facts["certificate"] += f". {outcome.refutation}"
