@@ -125,3 +125,21 @@ def test_a_study_of_0_7_is_noted_if_noise_counted_as_influence(trainer, tmp_path
     mark_as_written_by("0.7.0", tmp_path)
     is_noted = any("privacy noise" in note for note in corrections(tmp_path))
     assert is_noted == (trainer == "dp-gossip")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("decay", [0.0, 0.01])
+def test_a_study_of_0_8_names_its_unfair_and_wrong_rows(decay, tmp_path):
+    local = dfl.LocalSteps(weight_decay=decay)
+    study = STUDY | {"config": dfl.SimulationConfig.plain(rounds=6, local=local)}
+    protocols = [dfl.FineTune(rounds=10), "fed-osd", "fast-retrain", "retrain"]
+    dfl.benchmark(**study, protocols=protocols, folder=tmp_path)
+    assert corrections(tmp_path) == []
+    mark_as_written_by("0.8.0", tmp_path)
+    notes = corrections(tmp_path)
+    expected = {"fine-tune": "ten rounds", "fed-osd": "a step that defines it"}
+    if decay:
+        expected["fast-retrain"] = "weight decay"
+    assert len(notes) == len(expected)
+    for name, finding in expected.items():
+        assert any(name in note and finding in note for note in notes)

@@ -41,6 +41,16 @@ _IN_EVALUATION_MODE = (
     "projected-ascent",
     "at-peer",
 )
+_CUT_SHORT = (
+    "fed-osd",
+    "fed-recovery",
+    "random-label",
+    "scrub",
+    "sisa",
+    "ssd",
+    "unsir",
+)
+_WITHOUT_DECAY = ("fast-retrain", "newton-fisher", "rr-du")
 _OUTAGES = {"markov-churn", "scheduled-churn", "network-split"}
 # Stopping at a gradient norm of t * l2 adds at most t² * l2 / 2 to the objective. With
 # the tolerance t = 0.001 and l2 <= 1, that matters only for errors below t².
@@ -159,6 +169,32 @@ class Correction(NamedTuple):
 
 
 CORRECTIONS = (
+    Correction(
+        (0, 8),
+        "fine-tune had only ten rounds by default, and lost accuracy on non-IID data",
+        lambda x: x.options.get("use") == "fine-tune" and x.options.get("rounds") == 10,
+    ),
+    Correction(
+        (0, 8),
+        "the preset lamri2026 never ascended when a whole peer was forgotten",
+        lambda x: (
+            x.options.get("calibration") == "lamri_view" and x.trial.kind == "peer"
+        ),
+    ),
+    Correction(
+        (0, 8),
+        "this baseline could skip or cut short a step that defines it",
+        lambda x: x.uses(*_CUT_SHORT),
+    ),
+    Correction(
+        (0, 8),
+        "this protocol ignored the weight decay of training",
+        lambda x: (
+            x.uses(*_WITHOUT_DECAY)
+            and x.training["local"].get("weight_decay")
+            and not x.options.get("assume_stationary")
+        ),
+    ),
     Correction(
         (0, 7),
         "a stated rounding bound kept the remaining influence from refuting a claim",
