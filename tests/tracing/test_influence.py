@@ -31,6 +31,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import (
+    estimated_influence,
     leave_out,
     track_influence,
     who_influenced,
@@ -283,6 +284,37 @@ def test_a_local_mean_answers_by_its_divisor():
     part = track_influence(run, fixed, vectors=True).vectors[-1]
     exact = track_influence(run, mean, vectors=True).vectors[-1]
     np.testing.assert_allclose(exact, part - 2 / 6 * whole, atol=1e-13)
+
+
+def test_samples_that_fill_their_batches_have_influence():
+    run = trained("softmax", "atc", steps=3, batch_size=1)
+    request = ForgetRequest.samples(3, indices=[0, 4])
+    exact = track_influence(run, request, vectors=True).vectors[-1]
+    numeric = differences(run, request.mask(run.data), softmax_losses)
+    assert numeric.any(axis=1).all()
+    np.testing.assert_allclose(exact, numeric, rtol=1e-6, atol=1e-10)
+
+
+def test_a_class_that_is_all_of_a_peers_data_has_that_peers_influence():
+    inputs = np.random.default_rng(0).normal(size=(20, 3))
+    labels = np.r_[np.arange(13) % 2, [2] * 7]
+    parts = [(inputs[a:b], labels[a:b]) for a, b in ((0, 4), (4, 13), (13, 20))]
+    data = PeerData.from_tensors(parts, test=(inputs, labels))
+    run = simulate(nx.path_graph([1, 5, 9]), data, "logistic", rounds=4, seed=0)
+    whole = track_influence(run, 9).norms
+    assert whole[-1].all()
+    of_class = track_influence(run, ForgetRequest.class_(2)).norms
+    np.testing.assert_allclose(of_class, whole, rtol=1e-12)
+
+
+def test_an_estimate_gives_a_peer_without_data_no_influence():
+    data = blobs(SIZES, dtype=np.float64).without(ForgetRequest.whole_peer(2))
+    run = trained("softmax", "atc", data=data, momentum=0.5)
+    assert not track_influence(run, 2, "mixing_power").norms.any()
+    relay, owner = estimated_influence(run, 2), estimated_influence(run, 1)
+    assert relay.mode == owner.mode == "mixing_power"  # momentum has no bound
+    assert not relay.norms.any()
+    assert owner.norms[-1].all()
 
 
 def test_a_class_at_several_peers_is_the_sum_of_its_owners_parts():

@@ -12,7 +12,8 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.tracing.influence_trace import best_trace, influence_trace
+from dfl_unlearn.tracing.exact_influence import estimated_influence
+from dfl_unlearn.tracing.influence_trace import influence_trace
 
 SIZES = [3, 9, 2, 6]
 RELAY = ForgetRequest.whole_peer(2)
@@ -86,4 +87,4 @@ def test_training_with_clipped_softmax_gradients_has_no_such_bound():
     run = simulate("path", blobs(SIZES), "logistic", config)
     with pytest.raises(UnsupportedRequestError, match="known smoothness"):
         influence_trace(run.record, run.topology, 0)
-    assert best_trace(run.record, run.topology, 0).mode == "mixing_power"
+    assert estimated_influence(run, 0).mode == "mixing_power"

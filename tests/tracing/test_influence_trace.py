@@ -11,11 +11,7 @@ from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
 from dfl_unlearn.errors import UnknownPeerError, UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.influence_trace import (
-    best_trace,
-    influence_trace,
-    mixing_power,
-)
+from dfl_unlearn.tracing.influence_trace import influence_trace, mixing_power
 
 
 def record_of(topology, rounds, *, form="atc", decay=0.0, beta=1.0, rate=1.0, **fields):
@@ -106,12 +102,6 @@ def test_training_records_the_norms_of_the_data_gradients():
     trace = influence_trace(run.record, run.topology, 1)
     assert (trace.norms[-1] > 0).all()
     assert not trace.vacuous.any()
-
-
-def test_momentum_falls_back_to_the_mixing_power():
-    assert best_trace(record_of(path4(), 3, momentum=0.5), path4(), 0).mode == (
-        "mixing_power"
-    )
 
 
 def test_the_bound_is_flagged_where_it_grows():

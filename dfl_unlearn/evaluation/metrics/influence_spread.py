@@ -39,7 +39,8 @@ def front_time(view: EvaluationView) -> Tensor:
 
     That is the network's value; each peer's own is its first round with this share.
     Rounds count from 1; inf if training ended earlier. It depends on the topology and
-    on the learning rate's schedule; see ``Reach``.
+    on the learning rate's schedule; see ``Reach``. The requester is the first owner,
+    and all of its data are traced, even if the forget set is another one.
     """
     return _score(view, "front-time")
 

@@ -1,13 +1,12 @@
 """Influence of every peer on every other peer, in selected rounds of a run."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.tracing.after_requests import exactly_removed_peers
 from dfl_unlearn.tracing.exact_influence import (
     affordable_replay_mode,
     best_influence,
@@ -79,8 +78,4 @@ def _traces_of_all_peers(
         traces = [best_influence(run, i) for i in range(n)]
         if all(t.mode == mode and np.isin(rounds, t.rounds).all() for t in traces):
             return traces
-    removed = exactly_removed_peers(run)
-    return (
-        replace(trace, norms=0 * trace.norms) if trace.source in removed else trace
-        for trace in mixing_power_traces(run, range(n), int(rounds[-1]))
-    )
+    return mixing_power_traces(run, range(n), int(rounds[-1]))
