@@ -116,10 +116,12 @@ def test_the_generated_fields_reach_every_end(run):
     """Otherwise the tests above could pass by refusing everything."""
     seen = set()
 
-    @settings(max_examples=60, deadline=None, derandomize=True, database=None)
+    # The draws change with every field of a protocol, and the third end is rare.
+    @settings(max_examples=300, deadline=None, derandomize=True, database=None)
     @given(attempt=attempts())
     def count(attempt):
-        seen.add(check(run, attempt))
+        if len(seen) < 3:
+            seen.add(check(run, attempt))
 
     count()
     assert seen == {0, 2, 4}
