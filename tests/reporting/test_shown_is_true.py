@@ -1,9 +1,10 @@
 """Headlines, bars and labels claim no more than the runs show."""
 
 import math
+from dataclasses import replace
 
 import pytest
-from networks import blobs
+from networks import blobs, full_batch
 
 import dfl_unlearn as dfl
 from dfl_unlearn.reporting.html.sweeps.summary_text import describe_range
@@ -57,6 +58,27 @@ def test_a_figure_calls_an_unset_epsilon_none():
     result = dfl.benchmark("path", DATA, request=request, protocols=protocols, rounds=2)
     series = dfl.plot(result, "lines", axis="epsilon").frame()["series"]
     assert "fine-tune, no epsilon" in set(series)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_variant", [False, True])
+def test_an_unset_epsilon_has_a_panel_only_beside_a_stated_one(has_variant):
+    plain = dfl.FineTune(rounds=1, residual_cap=1e6)
+    protocols = [plain, *(dfl.NewtonFisher(epsilon=x) for x in (1, 2))]
+    protocols += [replace(plain, epsilon=1)] * has_variant
+    request = dfl.ForgetRequest.samples(1, [0])
+    config = full_batch(rounds=2, rate=0.01)
+    result = dfl.benchmark(
+        ["path", "ring"], DATA, request=request, protocols=protocols, config=config
+    )
+    assert not any(result.to_frame()["reason"])
+    figure = dfl.plot(result, "lines", axis="topology")
+    titles = {axes.get_title(loc="left") for axes in figure.axes}
+    assert titles - {"epsilon = 1", "epsilon = 2"} == (
+        {"epsilon = default"} if has_variant else set()
+    )
+    series = figure.frame()["series"]
+    assert series.str.startswith("fine-tune").sum() == 4
 
 
 @pytest.mark.long

@@ -135,27 +135,23 @@ def overlay_along(sweep: SweepLines, name: str, axis: str) -> str:
 def heat_map_grids_by_protocol(
     sweep: SweepLines, metric: str, axes: tuple[str, str]
 ) -> HeatGrids:
-    """Return a grid per protocol; it never averages over another axis."""
+    """Return a grid per protocol and setting of the other axes."""
     world, lines = shown_lines(sweep, metric, axes)
     axes = _rest_of_axis(sweep, *axes), _rest_of_axis(sweep, *axes[::-1])
     lines = [line for line in lines if not any(_lacks(sweep, line, a) for a in axes)]
     across, up = (_axis_scale(sweep, lines, axis) for axis in axes)
     grids, claims = {}, {}
     by = distinguishing_axes(lines, [], ("request",))
-    parts = {
-        " ".join([name, *values]).strip(): part
-        for values, own in _group_by(lines, by).items()
-        for name, part in _by_protocol(own, world).items()
-    }
+    further = distinguishing_axes(lines, [*axes, *by], other_axes(sweep))
+    parts = {}
+    for request, own in _group_by(lines, by).items():
+        for protocol, results in _by_protocol(own, world).items():
+            name = " ".join([protocol, *request]).strip()
+            others = [x for x in further if _is_set(results, x)]
+            for values, part in _group_by(results, others).items():
+                setting = format_axis_values(map(sweep.axis_name, others), values)
+                parts[", ".join(filter(None, (name, setting)))] = part
     for name, part in parts.items():
-        if len(_group_by(part, axes)) < len(part):
-            varied = distinguishing_axes(part, list(axes), other_axes(sweep))
-            first = short_names(sweep.view, varied[:1])
-            raise InvalidArgumentError(
-                "axes: must leave one value per cell, got several, which differ in "
-                f"{short_names(sweep.view, varied)}; fix them with "
-                f"where={{{first!r}: ...}}"
-            )
         name += bound_remark(part)
         grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
         claims[name] = np.full(grid.shape, NO_REQUEST, dtype=object)
@@ -185,6 +181,11 @@ def _lacks(sweep: SweepLines, line: SummaryLine, axis: str) -> bool:
     dimension = sweep.dimensions.get(axis)
     absent = ("", UNSET) if dimension and dimension.unset else ("",)
     return dimension is not None and line.setting[axis] in absent
+
+
+def _is_set(lines: Iterable[SummaryLine], axis: str) -> bool:
+    """Return whether any result states a value of a setting."""
+    return any(line.setting[axis] not in ("", UNSET) for line in lines)
 
 
 def _rest_of_axis(sweep: SweepLines, axis: str, other: str) -> str:
@@ -237,13 +238,20 @@ def grouped_in_panels(
     options = [
         a for a in by if a in sweep.dimensions and sweep.dimensions[a].is_of_protocol
     ]
+    by_protocol = _group_by(lines, ["protocol"])
 
     def fits(line: SummaryLine, values: Sequence[Any], free: Sequence[str]) -> bool:
         pairs = zip(by, values, strict=True)
         return all(axis in free or line.setting[axis] == value for axis, value in pairs)
 
+    def has(line: SummaryLine, axis: str) -> bool:
+        if line.setting[axis] == UNSET and varies_epsilon(sweep.path(axis)):
+            # That means no ε, which needs a panel only beside variants that have one.
+            return _is_set(by_protocol[(line.setting["protocol"],)], axis)
+        return bool(line.setting[axis] != "")
+
     def absent(line: SummaryLine) -> list[str]:
-        return [axis for axis in options if line.setting[axis] == ""]
+        return [axis for axis in options if not has(line, axis)]
 
     panels: dict[tuple[Any, ...], list[SummaryLine]] = {}
     for line in sorted(lines, key=lambda line: len(absent(line))):

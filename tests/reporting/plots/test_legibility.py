@@ -308,6 +308,14 @@ def test_a_marker_shows_around_one_that_hides_it():
     assert top == apart == 5
 
 
+def test_a_marker_shows_inside_another_shape_of_its_colour():
+    axes = Figure().subplots()
+    marks = [(1, "bo"), (1, "b^"), (2, "bo"), (2, "r^")]
+    lines = [axes.plot(x, 1, style)[0] for x, style in marks]
+    reveal_hidden_lines(axes, lines)
+    assert [line.get_markeredgecolor() for line in lines] == ["b", "white", "b", "r"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "which"), [("recovery", "y"), ("gap-cost", "y")])
 def test_a_metric_has_one_scale_in_all_settings(study, name, which):

@@ -148,14 +148,16 @@ def test_heat_has_a_cell_per_point(networks):
     np.testing.assert_allclose(image.get_array(), expected, rtol=1e-12)
 
 
-def test_heat_refuses_to_average_over_another_axis(tmp_path):
+def test_heat_has_a_panel_per_value_of_another_axis(tmp_path):
     axes = {"a.x": [1, 2], "a.y": [1, 2], "a.z": [1, 2]}
     root = make_sweep(
         tmp_path / "made", axes, lambda p, s: [row("test-accuracy", 0.1 * p["a.z"])]
     )
     view = SweepView.open(root)
-    with pytest.raises(InvalidArgumentError, match=r"differ in z; fix them with"):
-        drawn(heat, view, "test-accuracy", ("a.x", "a.y"))
+    *panels, _ = drawn(heat, view, "test-accuracy", ("a.x", "a.y")).axes
+    for z, panel in zip(axes["a.z"], panels, strict=True):
+        assert panel.get_title(loc="left") == f"fine-tune, z of the a = {z}"
+        np.testing.assert_allclose(panel.get_images()[0].get_array(), 0.1 * z)
     figure = drawn(heat, view, "test-accuracy", ("a.x", "a.y"), where={"z": 2})
     np.testing.assert_allclose(figure.axes[0].get_images()[0].get_array(), 0.2)
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.colors import to_hex
+from matplotlib.colors import same_color, to_hex
 from matplotlib.lines import Line2D
 from matplotlib.patches import PathPatch
 
@@ -35,6 +35,11 @@ def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
     for k in reversed(range(len(marked))):
         sizes = (marked[above].get_markersize() + _RIM for above in covering[k])
         marked[k].set_markersize(max([marked[k].get_markersize(), *sizes]))
+        fill = marked[k].get_markerfacecolor()
+        for above in (marked[index] for index in covering[k]):
+            merges = same_color(above.get_markeredgecolor(), fill)
+            if merges and above.get_marker() != marked[k].get_marker():
+                above.set_markeredgecolor("white")
 
 
 def _add_stripes(axes: Axes, lines: list[Line2D], covering: list[list[int]]) -> None:

@@ -43,7 +43,7 @@ def save_sweep_figures(
 
     These are ``privacy-utility``, ``front-against-gap``, ``comparison``, ``recovery``,
     ``requests``, and for test accuracy (or error) ``<metric>-by-<axis>`` for each axis
-    and ``<metric>-heat-<axis>-<axis>`` for each pair of axes with one value per cell.
+    and ``<metric>-heat-<axis>-<axis>`` for each pair of axes.
     Formats are ``png`` (150 dpi), ``svg`` and ``pdf``. The folder is created if
     missing; no file is written if no case is complete.
     """

@@ -156,10 +156,10 @@ def heat(
 ) -> None:
     """Draw a heat map of a metric over two axes, with a panel or row per protocol.
 
-    ``axes`` is (horizontal, vertical); ``where`` is as in ``axis_lines``.
+    ``axes`` is (horizontal, vertical). For the other axes, see ``axis_lines``.
 
     Raises:
-        InvalidArgumentError: If an axis is unknown, or a cell has several values.
+        InvalidArgumentError: If an axis is unknown.
         MissingInputError: If the sweep has no value of the metric.
     """
     where = with_full_names(view, where)
