@@ -9,7 +9,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
-from dfl_unlearn.errors import ResidualExceedsCapError
+from dfl_unlearn.errors import InvalidForgetSetError, ResidualExceedsCapError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import BLOCK_REPLICAS
@@ -20,6 +20,11 @@ def resolve_with_id(run: TrainedRun, request: ForgetRequest) -> ResolvedRequest:
     validate.of_type(TrainedRun, run=run)
     validate.of_type(ForgetRequest, request=request)
     request.require_undated("for an audit")
+    if request.request_id in {past.request_id for past in run.carried_out}:
+        raise InvalidForgetSetError(
+            "run: must be from before the request to audit it, got one that has served "
+            f"{request.request_id}; pass outcome.run, and audit before you commit"
+        )
     request = run.resolved(request.require_samples())
     if request.request_id:
         return request
