@@ -1,16 +1,18 @@
-"""No attempt of a release is replayed or finished, or shares a new one's noise."""
+"""No attempt of an earlier release is replayed or finished, or shares new noise."""
 
 import json
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 import dfl_unlearn as dfl
 from dfl_unlearn.cli import app
 from dfl_unlearn.errors import ReplayDivergedError
 from dfl_unlearn.experiment import resume_experiment
+from dfl_unlearn.migrations.release import RELEASE
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 from tests.released.archives import RELEASES, case_of, contents, unpack
 from tests.released.record import REQUESTS
@@ -19,6 +21,7 @@ COMMITTED = [
     (release, f"{model}.{protocol['use']}")
     for model, protocol, since in REQUESTS
     for release in RELEASES[since - 1 :]
+    if release < RELEASE
 ] + [("paper_methods7", name) for name in ("wu2026", "lamri2026", "r2d")]
 
 
@@ -39,6 +42,16 @@ def test_a_replay_is_refused_and_a_copy_of_the_state_restores_the_run(release, n
     assert contents(folder) == before
     copy.rename(state)
     assert dfl.load_run(folder).digest == digest
+
+
+@pytest.mark.parametrize("name", [f"{x}.{y['use']}" for x, y, _ in REQUESTS])
+def test_a_run_of_the_last_release_opens_with_its_request_served(name):
+    folder = Path("runs", name)
+    unpack(RELEASES[-1], folder)
+    run = dfl.load_run(folder)
+    stored = load_file(folder / "state/final.safetensors")
+    assert run.state.params.equal(stored["params"])
+    assert (~run.data.keep).sum() == 2
 
 
 def killed(release):

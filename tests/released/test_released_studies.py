@@ -12,6 +12,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn import Sweep, SweepView, run_sweep
 from dfl_unlearn.errors import ConfigMismatchError
 from dfl_unlearn.migrations import settings
+from dfl_unlearn.migrations.release import RELEASE
 from tests.released.archives import RELEASES, contents, unpack
 from tests.released.record import sweeps
 
@@ -43,12 +44,14 @@ def counts(view):
 def test_the_same_call_returns_the_stored_results(release, name):
     unpack(release)
     folder = Path("sweeps", name)
-    before = contents(folder)
+    # A study of the present algorithms can take further cases, and rewrites its tables.
+    kept = folder if release < RELEASE else folder / "cases"
+    before = contents(kept)
     table = run_sweep(sweep_of(release, name), folder)
     assert {row["case"] for row in table.rows} == {
         x.name for x in folder.glob("cases/*")
     }
-    assert contents(folder) == before
+    assert contents(kept) == before
 
 
 @pytest.mark.parametrize("release", [1, 9])
