@@ -36,7 +36,7 @@ from dfl_unlearn.reporting.results.method_styles import MethodStyle, method_styl
 from dfl_unlearn.reporting.results.point_results import PointResult
 from dfl_unlearn.reporting.results.row_frames import rows_to_frame
 from dfl_unlearn.reporting.results.sweep_cases import shown
-from dfl_unlearn.reporting.results.sweep_dimensions import Dimension
+from dfl_unlearn.reporting.results.sweep_dimensions import Dimension, unequal_steps
 from dfl_unlearn.reporting.results.sweep_filters import (
     Where,
     column_name,
@@ -332,8 +332,9 @@ class SweepLines:
         mean = value if type(value) in (int, float) else math.nan
         return Cell(mean=mean, std=math.nan, count=row.runs, total=row.runs)
 
-    def caveats(self, lines: Iterable[SummaryLine]) -> Iterator[str]:
-        """Yield sentences on vacuous epsilons among some lines, and on missing ones."""
+    def caveats(self, lines: Sequence[SummaryLine]) -> Iterator[str]:
+        """Yield sentences on unequal work, vacuous epsilons and missing results."""
+        yield from unequal_steps((x.result.trials[0].case for x in lines), self.axes)
         claims = [line.claim for line in lines]
         if any(claim.statement.is_vacuous for claim in claims):
             yield f"Some guarantees are {VACUOUS}."

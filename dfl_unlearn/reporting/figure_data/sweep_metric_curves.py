@@ -449,8 +449,8 @@ def flat_line_notes(curves: Iterable[Sequence[SummaryLine]]) -> Iterator[str]:
             where = f" in {len(flat)} of {len(own)} settings" * (len(flat) < len(own))
             yield (
                 f"{with_method_names(name)} is flat in ε{where}: its noise, with a "
-                f"standard deviation of up to {noise:.2g}, gives the same score at "
-                "every ε."
+                f"standard deviation of up to {noise:.2g}, gives almost the same "
+                "score at every ε."
             )
 
 

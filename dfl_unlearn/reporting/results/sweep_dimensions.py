@@ -29,7 +29,7 @@ from dfl_unlearn.simulation.folder.topology_and_history import read_topology
 PEERS, GAP = "peers", "spectral-gap"
 UNSET = "default"
 """What figures call an option of a protocol that is None."""
-_SIZE = "topology.n"
+_SIZE, _NOISE = "topology.n", "training.trainer.noise_multiplier"
 _WORDS = {"unlearning": "protocol", "forget": "request"}
 # These name other columns of the frames.
 _TAKEN = {PEERS, "seed", "seeds", "runs", "mean", "spread", "gap", "metric"}
@@ -108,13 +108,12 @@ def network_dimensions(cases: Sequence[Case]) -> list[Dimension]:
     """Return the number of peers, and the spectral gap of a fixed graph."""
     sizes, gaps, gaps_by_graph = {}, {}, {}
     for case in cases:
-        if case.status != "done" or not (case.folder / "manifest.json").is_file():
+        if (manifest := _manifest(case)) is None:
             if size := case.point.get(_SIZE) or entry_at(dict(case.point), _SIZE):
                 sizes[case.name] = size
             continue
         folder = RunFolder(case.folder)
         with reraise_as_corruption(folder.root):
-            manifest = folder.read_json("manifest.json")
             topology = read_topology(folder, manifest)
             is_fixed = manifest["training"].get("schedule") is None
         sizes[case.name] = len(topology.members)
@@ -129,17 +128,29 @@ def network_dimensions(cases: Sequence[Case]) -> list[Dimension]:
     ]
 
 
+def _manifest(case: Case) -> Any:
+    """Return the manifest of a complete case, or None."""
+    if case.status != "done" or not (case.folder / "manifest.json").is_file():
+        return None
+    with reraise_as_corruption(case.folder):
+        return RunFolder(case.folder).read_json("manifest.json")
+
+
 def resolved_dimensions(
     cases: Sequence[Case], axes: Sequence[str], stated: Sequence[Dimension]
 ) -> list[Dimension]:
     """Return the settings of training that no axis states, but that differ.
 
-    The default local steps depend on the rounds and on the data, for example.
+    The default local steps depend on the rounds and on the data, for example, and the
+    noise multiplier on the target epsilon.
     """
     found: dict[str, dict[str, Any]] = {}
     for case in cases:
         training = entry_at(stored_config(case), "training") or {}
-        for path, value in flatten_settings(training, "training.").items():
+        settings = flatten_settings(training, "training.")
+        if settings.get("training.trainer.epsilon"):  # the stated noise is not used
+            settings[_NOISE] = entry_at(_manifest(case), _NOISE)
+        for path, value in settings.items():
             if value is not None and not path.endswith(".seed"):
                 text = str(value) if isinstance(value, list) else value
                 found.setdefault(path, {})[case.name] = text
@@ -157,6 +168,27 @@ def resolved_dimensions(
                 Dimension(name=name, path=path, axis="", title=title, values=values)
             )
     return dimensions
+
+
+def unequal_steps(cases: Iterable[Case], axes: Sequence[str]) -> Iterator[str]:
+    """Say so if the compared trainers got different local steps by default."""
+    varied = ",".join(axes)
+    if "training.trainer" not in varied or "training.local" in varied:
+        return
+    steps: dict[str, set[int]] = {}
+    for config in map(stored_config, cases):
+        trainer = entry_at(config, "training.trainer.use")
+        if trainer and (count := entry_at(config, "training.local.steps")):
+            steps.setdefault(trainer, set()).add(count)
+    if len({frozenset(counts) for counts in steps.values()}) > 1:
+        each = ", ".join(
+            f"{name} {' or '.join(map(str, sorted(counts)))}"
+            for name, counts in steps.items()
+        )
+        yield (
+            f"The trainers take different numbers of local steps per round ({each}). "
+            "To compare them at equal work, give all the same local=LocalSteps(...)."
+        )
 
 
 def _varied_settings(

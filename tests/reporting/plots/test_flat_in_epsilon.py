@@ -44,7 +44,7 @@ def test_a_line_is_called_flat_only_if_its_noise_varies(
     view = view_of(tmp_path, ["rr-du"], certificate=certificate)
     curves = grouped((line.group[0][0], line) for line in SweepLines(view).utility)
     notes = list(flat_line_notes(curves.values()))
-    assert ["up to 0.1," in note for note in notes] == [True] * is_noted
+    assert ["up to 0.1, gives almost" in note for note in notes] == [True] * is_noted
 
 
 @pytest.mark.long

@@ -1,8 +1,11 @@
 """A privacy-utility curve joins only points that differ in nothing but epsilon."""
 
+import math
 from itertools import product
 
+import networkx as nx
 import pytest
+from opacus.accountants import RDPAccountant
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import InvalidArgumentError
@@ -59,3 +62,35 @@ def test_a_curve_follows_the_rounds_if_they_alone_set_epsilon():
     figure = dfl.plot(result, "privacy-utility")
     assert joined(figure) == {tuple(result.to_frame()["test-accuracy"])}
     assert "also differ in the rounds" in figure.caption
+
+
+@pytest.fixture(scope="module")
+def with_baseline():
+    data = dfl.PeerData.load("digits", peers=3, partition="dirichlet")
+    trainers = [None, *(dfl.DpGossip(epsilon=e, rate=0.3) for e in (2, 8))]
+    return dfl.benchmark(nx.path_graph([30, 10, 20]), data, trainer=trainers, rounds=3)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"), [("privacy-utility", {}), ("lines", {"axis": "epsilon"})]
+)
+def test_a_caption_says_that_the_baseline_takes_more_steps(
+    with_baseline, name, options
+):
+    said = "local steps per round (d-sgd 10, dp-gossip 1)"
+    assert said in dfl.plot(with_baseline, name, **options).caption
+    private = {"training-epsilon": [2, 8]}
+    assert (
+        "steps" not in dfl.plot(with_baseline, name, where=private, **options).caption
+    )
+
+
+def test_the_noise_that_a_target_needs_is_a_column_and_a_metric(with_baseline):
+    plain, *noise = with_baseline.to_frame()["noise-multiplier"]
+    assert math.isnan(plain)
+    for target, multiplier in zip((2, 8), noise, strict=True):
+        accountant = RDPAccountant()
+        accountant.history = [(multiplier, 0.3, 3)]
+        assert accountant.get_epsilon(1e-5) == pytest.approx(target, rel=0.01)
+    figure = dfl.plot(with_baseline, "lines", axis="epsilon", metric="noise-multiplier")
+    assert joined(figure) == {tuple(noise)}
