@@ -102,7 +102,7 @@ def round_up(value: float, digits: int = 6) -> float:
         >>> round_up(0.43441638), round_up(1e-5)
         (0.434417, 1e-05)
     """
-    rounded = Context(prec=digits, rounding=ROUND_CEILING).create_decimal(repr(value))
+    rounded = Context(prec=digits, rounding=ROUND_CEILING).create_decimal(str(value))
     return float(Decimal(rounded))
 
 

@@ -94,3 +94,16 @@ def test_the_noise_that_a_target_needs_is_a_column_and_a_metric(with_baseline):
         assert accountant.get_epsilon(1e-5) == pytest.approx(target, rel=0.01)
     figure = dfl.plot(with_baseline, "lines", axis="epsilon", metric="noise-multiplier")
     assert joined(figure) == {tuple(noise)}
+
+
+@pytest.mark.parametrize("metric", ["epsilon", "epsilon-spent"])
+def test_a_heat_map_never_rounds_epsilon_down(metric):
+    result = study(
+        *({"noise_multiplier": s, "rounds": n} for s, n in product((1, 2), (2, 3)))
+    )
+    figure = dfl.plot(
+        result, "heat", axes=("rounds", "noise-multiplier"), metric=metric
+    )
+    cells = sorted(float(text.get_text()) for text in figure.axes[0].texts)
+    for cell, exact in zip(cells, sorted(result.to_frame()["epsilon"]), strict=True):
+        assert exact <= cell < 1.001 * exact
