@@ -240,12 +240,12 @@ class Centred(nn.Module):
         (
             FlatModel.from_module(dense(4, 1), mixing),
             "two",
-            r"loss: its values must be the same for a sample alone.*squeeze",
+            r"loss: must compare each output with its own target.*squeeze",
         ),
         (
             FlatModel.from_module(dense(4, 1), lambda z, y: ((z - y) ** 2).mean()),
             "two",
-            r"loss: its values must be the same for a sample alone.*squeeze",
+            r"loss: must compare each output with its own target.*squeeze",
         ),
         (
             FlatModel.from_module(dense(4, 1), lambda z, y: (z[:, 0] - y).sum().item()),

@@ -173,7 +173,7 @@ def test_certified_never_refuted(grid, tmp_path, monkeypatch):
     varied = f"protocols={json.dumps(list(grid.PROTOCOLS))}"
     grid.main(['networks=["ring6"]', varied, "replicas=1000", "jobs=1"])
     table = pd.read_csv(tmp_path / "runs" / "audit_grid" / "table.csv")
-    assert len(table) == 11
+    assert len(table) == 7
     assert set(table.verdict) <= {"consistent", "powerless"}
     assert sound(table[table.verdict == "consistent"])
     assert (table.verdict == "consistent").sum() >= 6

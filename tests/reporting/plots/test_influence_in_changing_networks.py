@@ -103,7 +103,7 @@ def test_the_heat_maps_are_grey_until_a_peer_joins():
 
 def test_an_attribution_prints_its_values_without_the_direction():
     found = who_influenced(trained(), 1)
-    assert repr(found.values) in str(found)
+    assert f"Rome  {found.values[0]:.6f}" in str(found)
     assert len(str(found)) < 200
 
 
