@@ -98,7 +98,11 @@ def test_a_study_has_the_steps_of_its_comparisons(counted):
 def test_the_capacity_is_plotted_against_any_axis(counted, axis):
     result = counted[0]
     drawn = dfl.plot(result, "lines", metric="capacity", axis=axis).frame()
-    assert sorted(drawn["mean"]) == sorted(result.to_frame()["capacity"].dropna())
+    rows = result.to_frame().dropna(subset="capacity")
+    expected = rows["capacity"].tolist()
+    if axis != "protocol-epsilon":  # fine-tune has no ε, so both panels show it
+        expected += rows.query("method == 'fine-tune'")["capacity"].tolist()
+    assert sorted(drawn["mean"]) == sorted(expected)
 
 
 def test_a_study_is_printed_reported_and_drawn_with_bands(counted, tmp_path):

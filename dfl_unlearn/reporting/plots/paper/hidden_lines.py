@@ -37,7 +37,7 @@ def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
         marked[k].set_markersize(max([marked[k].get_markersize(), *sizes]))
         fill = marked[k].get_markerfacecolor()
         for above in (marked[index] for index in covering[k]):
-            merges = same_color(above.get_markeredgecolor(), fill)
+            merges = same_color(above.get_markerfacecolor(), fill)
             if merges and above.get_marker() != marked[k].get_marker():
                 above.set_markeredgecolor("white")
 
