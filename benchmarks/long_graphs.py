@@ -4,7 +4,7 @@ Most graphs have a large diameter, so that a sum over all peers takes long. Trai
 its defaults, and the fourth peer withdraws. Costs are in percent of ``retrain``'s. It
 writes a table like ``expected/long_graphs.csv``. Needs ``DFL_UNLEARN_DATA``.
 
-    python benchmarks/long_graphs.py                   # all settings, five minutes
+    python benchmarks/long_graphs.py                   # all settings, one minute
     python benchmarks/long_graphs.py "digits MLP, ring 32" --seed 1
 """
 
