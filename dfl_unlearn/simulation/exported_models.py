@@ -1,5 +1,6 @@
 """Writing the models of a run or an outcome to a file that may be published."""
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.accounting.certified_release import is_without_noise
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.preprocessed_module import scaling_tensors
+from dfl_unlearn.engine.preprocessed_module import scaling_by_name
 from dfl_unlearn.engine.sample_privacy import bypasses_noise, refuse_to_end_privacy
 from dfl_unlearn.errors import InsecureNoiseError
 from dfl_unlearn.simulation.folder.stale_runs import check_destination
@@ -86,7 +87,7 @@ def write_models(
         for i, row in rows.items()
         for name, value in run.model.state_dict(row).items()
     }
-    tensors |= scaling_tensors(data)
+    scaling = {name: json.dumps(x) for name, x in scaling_by_name(data).items()}
     path = Path(path)
-    write_file(path, to_safetensors(path.name, tensors), private=True)
+    write_file(path, to_safetensors(path.name, tensors, scaling), private=True)
     return path

@@ -1,9 +1,12 @@
 """What ``module`` and ``export`` hand out is safe and complete."""
 
+import json
+
 import networkx as nx
 import pytest
 import torch
 from networks import blobs
+from safetensors import safe_open
 from safetensors.torch import load_file
 
 import dfl_unlearn as dfl
@@ -83,7 +86,10 @@ def test_an_export_predicts_from_raw_rows_in_the_units_of_the_table(tmp_path):
     data = dfl.PeerData.from_table(table, "fat", peers=3, one_hot=["clinic"])
     run = dfl.simulate("path", data, "linear", rounds=2)
     outcome = dfl.unlearn(run, REQUEST, "retrain")
-    file = load_file(outcome.export(tmp_path / "models.safetensors"))
+    with safe_open(outcome.export(tmp_path / "models.safetensors"), "pt") as opened:
+        names, metadata = opened.keys(), opened.metadata()
+    assert {name.split("/")[0] for name in names} == {"peer0", "peer1", "peer2"}
+    file = {name: torch.tensor(json.loads(text)) for name, text in metadata.items()}
     whole = outcome.module(0, preprocess=True)
     rows = outcome.data.preprocessing.transform(table).double()  # encodes the clinic
     for name, column in outcome.data.preprocessing.numeric.items():

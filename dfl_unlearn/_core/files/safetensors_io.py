@@ -31,7 +31,9 @@ TensorForm: TypeAlias = tuple[torch.dtype | str, tuple[int, ...]]
 
 
 def to_safetensors(
-    where: str, tensors: Mapping[str, Tensor | NDArray[Any]]
+    where: str,
+    tensors: Mapping[str, Tensor | NDArray[Any]],
+    metadata: Mapping[str, str] | None = None,
 ) -> memoryview:
     """Serialise tensors to the same bytes as the safetensors library.
 
@@ -55,7 +57,8 @@ def to_safetensors(
     rank = {dtype: (place, kind) for place, (kind, dtype) in enumerate(DTYPES.items())}
     order = sorted(arrays, key=lambda name: (rank[str(arrays[name].dtype)], name))
     ends = np.cumsum([0, *(arrays[name].nbytes for name in order)]).tolist()
-    header = {
+    header: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
+    header |= {
         name: {
             "dtype": rank[str(arrays[name].dtype)][1],
             "shape": arrays[name].shape,
