@@ -56,7 +56,6 @@ REQUESTS = {
 }
 # These need a hidden layer.
 NEURAL = {name for name in row_methods() if "features" in uses_of(methods.build(name))}
-NEURAL |= {"manif-smc", "manif-centroid", "boundary-expand"}
 SINGLE = {"sisa", "boundary-expand"}  # their result is no change that others could add
 FOR_GRAPHS = [name for name in methods if not takes_rows(methods.get(name))]
 FOR_NODES = [name for name in FOR_GRAPHS if "nodes" in methods.get(name).kinds]
