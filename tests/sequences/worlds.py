@@ -124,7 +124,9 @@ def observed(step, base, request_id):
         models = send(self, peers, correction, noised)
         step.releases[-1] = replace(step.releases[-1], value=correction.rows[0].clone())
         if step.is_hidden:
-            models = models - models[0] + base.first_model
+            # In this order, models that are already equal gain no rounding error.
+            models = models + (base.first_model - models[0])
+            models[0] = base.first_model
         step.first_model = models[0].clone()
         return models
 
