@@ -112,6 +112,15 @@ def test_a_broadcast_of_flat_targets_is_refused_unless_it_is_meant(name):
     assert not fitted(lambda z, y: rmse(z, y.flatten())).column_targets
 
 
+def test_a_broadcast_in_one_term_of_a_loss_is_refused():
+    def loss(z, y):
+        return ((z.squeeze(-1) - y) ** 2).mean() + (z - y).abs().mean()
+
+    model = FlatModel.from_module(nn.Linear(3, 1), loss)
+    with pytest.raises(InvalidArgumentError, match="alone and in a batch"):
+        simulate("path", data_of(NUMBERS[:, 0]), model, rounds=2)
+
+
 @pytest.mark.parametrize("column", [True, False])
 def test_a_stored_run_keeps_its_shape_whichever_is_given_later(column, tmp_path):
     shapes = data_of(NUMBERS[:, 0]), data_of(NUMBERS)
