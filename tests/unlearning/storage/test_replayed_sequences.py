@@ -141,6 +141,13 @@ def test_a_join_after_a_departure_replays(protocol, tmp_path):
     assert replays(run, tmp_path)
 
 
+def test_an_error_names_a_joined_peer_whose_samples_are_gone(tmp_path):
+    run = trained(tmp_path).join(blobs([14]).local(0), [0], name="Oslo")
+    run = served(run, dfl.ForgetRequest.samples("Oslo", [2]), "fine-tune")
+    with pytest.raises(RefusedError, match="those of peer Oslo, which joined"):
+        resume_and_replay_requests(without_models(run, tmp_path), data=DATA)
+
+
 def test_a_commit_that_keeps_the_parameters_still_drops_the_momentum(tmp_path):
     config = dfl.SimulationConfig.plain(rounds=6, local=dfl.LocalSteps(momentum=0.5))
     run = dfl.simulate("path", DATA, "logistic", config, folder=tmp_path / "run")
