@@ -32,6 +32,11 @@ def safe_repr(value: object) -> str:
     return text if len(text) <= 200 else text[:197] + "..."
 
 
+def safe_path(path: object) -> str:
+    """Return a path without control characters, cut to the longest that Linux opens."""
+    return strip_control_chars(str(path))[:4096]
+
+
 def strip_control_chars(text: str) -> str:
     """Remove control and direction characters, so that text is safe to print."""
     return _CONTROL.sub("", text)

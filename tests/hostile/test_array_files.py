@@ -141,6 +141,8 @@ def test_a_header_that_claims_more_than_the_file_has_takes_no_memory(tmp_path):
     path.write_bytes(header(shape=(10**11,)) + b"\0" * 8)
     bombs = [path, zipped(tmp_path / "a.npz", [("x.npy", path.read_bytes())])]
     bombs.append(tensors(tmp_path / "a.safetensors", {"x": entry(shape=(10**11,))}))
+    bombs.append(tmp_path / "long header.npy")
+    bombs[-1].write_bytes(b"\x93NUMPY\x02\x00" + struct.pack("<I", 2**30))
     tracemalloc.start()
     for bomb in bombs:
         with pytest.raises(InputFileError, match="cannot be read as"):

@@ -1,5 +1,6 @@
 """Loading of users' ``.npy``, ``.npz`` and ``.safetensors`` files, never of pickles."""
 
+import io
 import math
 import zipfile
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from dfl_unlearn.errors import (
 DTYPES = ("float32", "float64", "int64", "uint8", "bool")
 
 _PICKLES = {".bin", ".ckpt", ".dill", ".joblib", ".pickle", ".pkl", ".pt", ".pth"}
+_HEADER_BYTES = 2**14  # NumPy accepts headers of up to 10,000 characters
 
 
 def read_arrays(
@@ -39,7 +41,7 @@ def read_arrays(
     takes the first name, or ``array``. Their types must be among ``DTYPES``, but
     ``any_plain_type`` also allows strings, and integers of any width.
     """
-    path, where = Path(path), validate.strip_control_chars(str(path))
+    path, where = Path(path), validate.safe_path(path)
     validate.integer(max_load_bytes=max_load_bytes, at_least=1)
     kind = path.suffix.lower()
     if kind in _PICKLES:
@@ -102,9 +104,11 @@ def _load(path: Path, where: str, name: str, most: int) -> dict[str, NDArray[Any
 
 def _read_npy(file: IO[bytes], size: int, where: str) -> NDArray[Any]:
     """Read one array, unless its header asks for more memory than ``size`` bytes."""
-    is_short = npy.read_magic(file) == (1, 0)
+    # A file would reserve the length that a damaged header states, up to 4 GB.
+    header = io.BytesIO(file.read(_HEADER_BYTES))
+    is_short = npy.read_magic(header) == (1, 0)
     read_header = npy.read_array_header_1_0 if is_short else npy.read_array_header_2_0
-    shape, _, dtype = read_header(file)
+    shape, _, dtype = read_header(header)
     if dtype.hasobject:
         raise UnsafeFormatError(
             f"{where}: holds Python objects, which are stored as executable pickle "
