@@ -299,7 +299,7 @@ def _plain_lists(given: Any) -> list[list[int]] | dict[str, list[int]]:
 
 
 def _read_lists(file: Path) -> Any:
-    where = validate.strip_control_chars(str(file))
+    where = validate.safe_path(file)
     text = read_text(file, where, max_bytes=LOAD_BYTES.most // 8, remedy="(use a dict)")
     try:
         return from_json(text)

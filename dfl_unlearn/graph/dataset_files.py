@@ -232,7 +232,7 @@ def _load_verified_file(path: Path) -> Any:
         known = blob.hexdigest() == _PUBMED_FEATURES
     if not known:
         raise UnsafeFormatError(
-            f"{validate.strip_control_chars(str(path))}: must be the published file, "
+            f"{validate.safe_path(path)}: must be the published file, "
             "got other bytes; files of this kind can run code, so download it again "
             "from its source"
         )

@@ -44,7 +44,7 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
     Raises:
         InputFileError: If the file has no text, or a line is not such an object.
     """
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     content = read_text(
         Path(path), where, max_bytes=_MOST_BYTES, remedy="split the file"
     )

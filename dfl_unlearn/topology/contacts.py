@@ -82,7 +82,7 @@ def load_contacts(
     validate.number(window=window, above=0)
     validate.of_type(bool, keep_empty=keep_empty, largest_component=largest_component)
     validate.integer(max_bytes=max_bytes, at_least=1)
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     text = decode_text(read_file(Path(path), where, max_bytes), where)
     table, (time, i, j) = contact_columns(read_table(text, where), columns)
     times = contact_times(table, time)

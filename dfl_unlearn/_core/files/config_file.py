@@ -36,7 +36,7 @@ _STRING_OR_COMMENT = re.compile(
 
 def read_config_file(path: str | Path) -> dict[str, Any]:
     """Read a ``.toml`` or ``.json`` file of at most 1 MiB into plain tables."""
-    where, kind = validate.strip_control_chars(str(path)), Path(path).suffix.lower()
+    where, kind = validate.safe_path(path), Path(path).suffix.lower()
     if kind not in (".toml", ".json"):
         why = "YAML changes values silently; " if kind in (".yaml", ".yml") else ""
         raise UnsupportedFormatError(

@@ -56,7 +56,7 @@ def arrays(
     """
     validate.of_type((str, Path), file=file)
     validate.number(test_share=test_share, at_least=0, below=1)
-    where = validate.strip_control_chars(str(file))
+    where = validate.safe_path(file)
     found = read_arrays(file)
     if set(found) not in (set(_TRAIN), {*_TRAIN, *_TEST}):
         got = ", ".join(validate.strip_control_chars(key)[:80] for key in sorted(found))

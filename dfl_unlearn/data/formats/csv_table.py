@@ -74,7 +74,7 @@ def read_csv(
 
     Empty rows are left out. Like pandas, ``EMPTY_ROWS`` counts those with a separator.
     """
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
     checks_cells = "unchecked-cells" not in rules

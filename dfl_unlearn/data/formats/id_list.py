@@ -17,7 +17,7 @@ def read_ids(file: str | Path) -> Any:
     path = Path(file).expanduser()
     if path.suffix.lower() == ".npy":
         return read_arrays(path, any_plain_type=True)["array"]
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     remedy = "(save the ids as .npy)"
     text = read_text(path, where, max_bytes=LOAD_BYTES.most // 8, remedy=remedy)
     return parse_ids(text, where)

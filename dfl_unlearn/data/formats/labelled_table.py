@@ -256,7 +256,7 @@ def read_table(
         return read_parquet(path, texts=texts, checks_cells=checks_cells)
     if kind not in _CSV:
         raise UnsupportedFormatError(
-            f"{validate.strip_control_chars(str(path))}: must be a CSV or Parquet "
+            f"{validate.safe_path(path)}: must be a CSV or Parquet "
             f"table, got {validate.safe_repr(kind)}; save it as CSV (UTF-8), or read "
             "it with pandas and give the table to PeerData.from_table"
         )

@@ -483,4 +483,4 @@ def _is_integer(kind: Any) -> bool:
 
 def _format_path(path: Path) -> str:
     """Format a path for a message."""
-    return validate.strip_control_chars(str(path))
+    return validate.safe_path(path)

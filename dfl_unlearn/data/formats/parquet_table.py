@@ -20,7 +20,7 @@ def read_parquet(
     """
     import pyarrow.parquet as pq
 
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     if not (path.is_file() or path.is_dir()):
         raise InputFileError(f"{where}: no such file")
     try:

@@ -269,7 +269,7 @@ def check_output_folder(path: Path, *, shared: bool = False) -> None:
     else:
         return
     raise InputFileError(
-        f"{validate.strip_control_chars(str(path))}: must be a "
+        f"{validate.safe_path(path)}: must be a "
         f"{'' if shared else 'new or empty '}folder, got {got}; choose another"
     )
 

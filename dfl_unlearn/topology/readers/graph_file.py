@@ -92,7 +92,7 @@ def read_graph(
             "directed: must not be set together with make_undirected, got both; "
             "choose one"
         )
-    where = validate.strip_control_chars(str(path))
+    where = validate.safe_path(path)
     kind = Path(path.name.lower().removesuffix(".gz")).suffix
     if kind in _CODE:
         raise UnsafeFormatError(
