@@ -1,4 +1,4 @@
-"""Error and simulated time of exact retraining for a regression on a long ring.
+"""Error and simulated time of unlearning for a regression on a long ring.
 
 Each of the 42 patients of Parkinsons Telemonitoring is a peer, and the fourth one
 withdraws. All settings are the defaults. It prints the rows of the table in
@@ -18,6 +18,8 @@ PROTOCOLS = {
     "fast-retrain": "fast-retrain",
     'FastRetrain(solver="summed")': dfl.FastRetrain(solver="summed"),
     'FastRetrain(solver="token")': dfl.FastRetrain(solver="token"),
+    "rr-du": "rr-du",
+    "newton-fisher": "newton-fisher",
 }
 
 
