@@ -276,7 +276,10 @@ def test_who_received_a_release_is_charged_and_nobody_else(name, kind, network):
     kinds = support_of(protocols.build(name)).kinds or REQUESTS
     if kind not in kinds:
         pytest.skip(f"{name} serves {', '.join(sorted(kinds))}")
-    outcome = unlearn(run, REQUESTS[kind], name)
+    asked = REQUESTS[kind]
+    if (name, kind) == ("lamri2026", "class"):  # it serves a single owner
+        asked = ForgetRequest.class_(1, peers=[2])
+    outcome = unlearn(run, asked, name)
     if outcome.certificate is None or outcome.certificate.noise_std == 0:
         assert outcome.ledger.entries == ()
         return
