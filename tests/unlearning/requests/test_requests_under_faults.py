@@ -461,6 +461,18 @@ def test_a_peer_that_the_data_never_reached_is_not_pending():
     assert outcome.residual_influence[3] == (0.0, "light cone")
     assert outcome.status == "complete"
     assert outcome.certificate.status in ("certified", "certified_conditional")
+    assert outcome.ledger.epsilon("peer:0", "public", 1e-5) == pytest.approx(1, 1e-3)
+
+
+def test_the_ledger_bounds_nothing_while_a_peer_is_pending():
+    outcome = unlearn(ring(6, plan_of((4, 3, "leave"))), asked(), NewtonFisher())
+    (entry,) = outcome.ledger.entries
+    assert (outcome.pending, entry.state, entry.status) == (
+        (3,),
+        "committed",
+        "pending",
+    )
+    assert outcome.ledger.epsilon("peer:0", "public", 1e-5) == float("inf")
 
 
 def test_retraining_starts_when_all_were_told_and_names_who_left():
