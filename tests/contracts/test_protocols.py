@@ -53,6 +53,8 @@ def served(name, kind):
     kinds = support_of(protocols.build(name)).kinds
     if kinds is not None and kind not in kinds:
         pytest.skip(f"{name} serves {', '.join(sorted(kinds))}")
+    if (name, kind) == ("lamri2026", "class"):  # it serves a single owner
+        return ForgetRequest.class_(1, peers=[2])
     return REQUESTS[kind]
 
 

@@ -80,6 +80,7 @@ def test_an_audit_at_four_hops_refutes_a_false_contraction_but_not_the_bound():
         trainer=replace(TRAINER, clip_norm=1, noise_multiplier=2),
         rounds=rounds,
         dtype="float64",
+        seed=0,
         kernel="stacked",
     )
     # All trainings are separate rings of one network; every second lacks the canary.
