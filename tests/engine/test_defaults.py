@@ -10,7 +10,7 @@ import torch
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine import callbacks
-from dfl_unlearn.errors import ConfigError, InvalidArgumentError
+from dfl_unlearn.errors import ConfigError, DataError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.experiment.compare_protocols import compare
 from dfl_unlearn.simulation.training.convergence_warnings import convergence_warning
@@ -48,7 +48,12 @@ def test_a_regression_converges_at_any_scale(model, scale):
     *parts, test = [(part, part.sum(1)) for part in x.split(60)]
     bound = None if scale == 1 else 5.0 * scale
     data = PeerData.from_tensors(parts, test=test, feature_bound=bound)
-    run = simulate("ring", data, model, rounds=20 if model == "mlp" else 200)
+    settings = {"rounds": 20 if model == "mlp" else 200}
+    if (model, scale) == ("mlp", 100):  # with smaller targets, it would hardly learn
+        with pytest.raises(DataError, match="inputs of about unit size"):
+            simulate("ring", data, model, **settings)
+        settings["optimizer"] = "adam"
+    run = simulate("ring", data, model, **settings)
     assert -run.history.accuracy[-1].mean() < 0.01 * test[1].var()
 
 
