@@ -70,7 +70,7 @@ class Peak:
         self.bytes, self._done, self._every = 0, threading.Event(), every
         self._thread = threading.Thread(target=self._watch)
 
-    def __enter__(self) -> "Peak":
+    def __enter__(self) -> Peak:
         self._thread.start()
         return self
 
@@ -87,7 +87,7 @@ class Peak:
             for process in [own, *own.children(recursive=True)]:
                 try:
                     total += process.memory_full_info().pss
-                except (psutil.NoSuchProcess, psutil.AccessDenied):
+                except psutil.NoSuchProcess, psutil.AccessDenied:
                     continue
             self.bytes = max(self.bytes, total)
 

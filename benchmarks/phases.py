@@ -45,7 +45,7 @@ def phase_of(stack: tuple[str, ...]) -> str:
 class Profile:
     """Samples the call stack inside a ``with`` block."""
 
-    def __enter__(self) -> "Profile":
+    def __enter__(self) -> Profile:
         self.stacks: Counter[tuple[str, ...]] = Counter()
         self._periods = 0
         self._handler = signal.signal(signal.SIGALRM, self._sample)

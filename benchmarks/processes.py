@@ -4,9 +4,7 @@ import multiprocessing
 import os
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def _pin(cores: int) -> None:
@@ -14,7 +12,7 @@ def _pin(cores: int) -> None:
         os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:cores])
 
 
-def call_in_new_process(function: Callable[..., T], *args: Any, cores: int = 1) -> T:
+def call_in_new_process[T](function: Callable[..., T], *args: Any, cores: int = 1) -> T:
     """Call a function in a fresh process, on the first ``cores`` available cores."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(

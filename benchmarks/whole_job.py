@@ -104,7 +104,7 @@ class Job:
             )
         return load_topology("random-regular", n=self.peers, degree=4), data
 
-    def tiny(self) -> "Job":
+    def tiny(self) -> Job:
         """Return the job that warms up a process."""
         return replace(self, peers=6, rounds=1, rows=16)
 

@@ -148,7 +148,9 @@ def rows_of(
     run = convex_run(settings, data, model, model.jacobian_bound, seed)
     yield trained("linearized, before the request", run)
     outcomes = corrected(run, request, settings.epsilons)
-    yield from map(partial(forgotten, "linearized"), settings.epsilons, outcomes)
+    yield from map(
+        partial(forgotten, "linearized"), settings.epsilons, outcomes, strict=True
+    )
     yield forgotten("", settings.epsilons[0], outcomes[0]) | trained(
         "linearized, then ordinary", train_ordinary(outcomes[0], gentle)
     )
@@ -159,7 +161,9 @@ def rows_of(
     longest = float(body(public[0]).norm(dim=1).max())
     run = convex_run(settings, features, head, longest, seed)
     outcomes = corrected(run, request, settings.epsilons)
-    yield from map(partial(forgotten, "head alone"), settings.epsilons, outcomes)
+    yield from map(
+        partial(forgotten, "head alone"), settings.epsilons, outcomes, strict=True
+    )
 
     one_row = ForgetRequest.samples(peer=OWNER, indices=[0])
     for epsilon in settings.epsilons:

@@ -249,8 +249,8 @@ def linear(settings: Settings, model: str) -> Iterator[dict[str, Any]]:
     mean = parts[1][0].mean(0).float()
     train, public, scored = (((x.float() - mean).numpy(), y.numpy()) for x, y in parts)
     fit, found = LogisticRegression(max_iter=1000, warm_start=True), []
-    for inverse_l2 in (0.01, 0.1, 1.0):
-        fit.set_params(C=inverse_l2).fit(*train)
+    for penalty in (100.0, 10.0, 1.0):
+        fit.set_params(alpha=penalty).fit(*train)
         found.append((fit.score(*public), fit.score(*scored)))
     yield {"accuracy": 100 * float(max(found, key=lambda pair: pair[0])[1])}
 

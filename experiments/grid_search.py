@@ -2,12 +2,10 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
-
-Score = TypeVar("Score", bound=Any)
+from typing import Any
 
 
-def search(
+def search[Score: Any](
     score: Callable[[float], Score], grid: Sequence[float], trials: int
 ) -> dict[float, Score]:
     """Return the scores of a grid and of further values, ``trials`` in all.

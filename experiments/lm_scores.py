@@ -50,7 +50,7 @@ class TextScores:
         names = ("probability", "rouge", "contains")
         return {name: float(getattr(self, name).mean()) for name in names}
 
-    def part(self, rows: slice) -> "TextScores":
+    def part(self, rows: slice) -> TextScores:
         """Return the scores of some of the questions."""
         return TextScores(**{f.name: getattr(self, f.name)[rows] for f in fields(self)})
 

@@ -172,7 +172,7 @@ class Prepared:
     again: Outcome
 
     @classmethod
-    def of(cls, case: Case, run: TrainedRun, request: ForgetRequest) -> "Prepared":
+    def of(cls, case: Case, run: TrainedRun, request: ForgetRequest) -> Prepared:
         """Retrain twice without the request's samples."""
         return cls(
             case=case,

@@ -174,7 +174,7 @@ def checkout(commit: str) -> Path:
     if not folder.is_dir():
         try:
             archive = git("archive", commit)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             raise JobError(f"git does not have the record's code, {commit}") from None
         folder.parent.mkdir(parents=True, exist_ok=True)
         part = tempfile.mkdtemp(dir=folder.parent)
@@ -378,7 +378,7 @@ def commit_of(one: Job) -> str:
     try:
         commit = git("rev-parse", "--short=12", "HEAD").decode().strip()
         changed = git("status", "--porcelain", "--", "dfl_unlearn", *sources(one))
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return commit + ("-dirty" if changed else "")
 

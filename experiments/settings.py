@@ -16,7 +16,7 @@ from hashlib import sha256
 from itertools import repeat
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
@@ -29,12 +29,10 @@ from dfl_unlearn.experiment import override
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
-R = TypeVar("R")
-S = TypeVar("S")
-T = TypeVar("T")
 
-
-def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = None) -> S:
+def choose[S](
+    quick: S, full: S, doc: str | None, arguments: list[str] | None = None
+) -> S:
     """Return the settings selected on the command line.
 
     Args:
@@ -95,7 +93,7 @@ def folder_of(script: str) -> Path:
     return folder
 
 
-def side_by_side(
+def side_by_side[S, T, R](
     work: Callable[[S, T], R], settings: S, tasks: Sequence[T], jobs: int
 ) -> Iterator[R]:
     """Yield ``work(settings, task)`` for each task, in order, using ``jobs`` workers.

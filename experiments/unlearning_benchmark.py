@@ -433,6 +433,7 @@ def panels(frame: pd.DataFrame) -> Iterator[CostPanel]:
                     own["cost"],
                     own["gap"],
                     map(GuaranteeStatement.of_status, own["claim"].fillna("")),
+                    strict=True,
                 )
             )
             for method, own in rows.groupby("method", sort=False)

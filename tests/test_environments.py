@@ -112,14 +112,15 @@ def test_the_minimal_command_lists_the_other_base_dependencies():
     }
 
 
-def test_the_pinned_ray_is_the_one_that_flowers_simulation_requires():
-    pinned = re.search(r"^ray==(\S+)", (ROOT / "constraints.txt").read_text(), re.M)[1]
-    [needed] = [
-        need
+def test_we_accept_the_ray_that_flowers_simulation_requires():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    [ours] = [x for x in map(Requirement, project["dependencies"]) if x.name == "ray"]
+    [[needed]] = [
+        need.specifier
         for need in map(Requirement, requires("flwr"))
         if need.name == "ray" and need.marker.evaluate({"extra": "simulation"})
     ]
-    assert pinned in needed.specifier
+    assert needed.version in ours.specifier
 
 
 def test_nothing_advises_installing_the_package_by_name():

@@ -20,37 +20,23 @@ env:
 
 jobs:
   checks:
-    name: ${{ matrix.os }}, Python ${{ matrix.python }}
+    name: ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.14"] # the oldest and the newest classifier in pyproject.toml
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends bindfs ffmpeg
       - run: bash .ci/run
-
-  lowest:
-    name: lowest bounds
-    runs-on: ubuntu-latest
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - run: bash .ci/lowest
 
   scheduled:
     name: ${{ matrix.name }} tests
@@ -73,7 +59,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt -e '.[dev]'
       - run: python -m pytest ${{ matrix.arguments }}
 
@@ -88,6 +74,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: python -m pip install -e '.[dev]'
       - run: python -m pytest -n 2 --dist worksteal -m 'not slow and not chaos and not alone'

@@ -61,7 +61,7 @@ class Job:
     @classmethod
     def of(
         cls, name: str, peers: int, *, rounds: int, rows: int = engine.SAMPLES
-    ) -> "Job":
+    ) -> Job:
         """Return the job of a model, which is the same in every process."""
         model = FlatModel.from_module(module_of(name), "cross-entropy", start="fresh")
         local = LocalSteps(epochs=1, batch_size=engine.BATCH, learning_rate=engine.RATE)

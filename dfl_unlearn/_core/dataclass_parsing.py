@@ -22,14 +22,12 @@ import typing
 from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Literal, TypeVar, Union
+from typing import Any, Literal, Union
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.tuning_record import TUNED_ON, TuningRecord, with_tuning
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.registry import Registry
-
-T = TypeVar("T")
 
 MAX_ERRORS = 20
 
@@ -83,7 +81,7 @@ def _inspect_settings(entry: Any, positional: bool) -> list[tuple[str, Any, Any]
     return found
 
 
-def parse_dataclass_strict(
+def parse_dataclass_strict[T](
     cls: type[T],
     mapping: Mapping[str, Any],
     where: str,

@@ -42,25 +42,19 @@ def strict_arithmetic(device: torch.device) -> Iterator[None]:
 def _disable_tf32(undo: ExitStack) -> None:
     """Make matrix products, convolutions and recurrent layers use all of float32.
 
-    Torch 2.9 replaced ``allow_tf32``. Reading it fails unless it agrees with its
-    successors, and so does entering ``cudnn.flags``, which reads it.
+    ``fp32_precision`` has replaced ``allow_tf32``. Reading that fails unless it agrees
+    with its successors, and so does entering ``cudnn.flags``, which reads it.
     """
     backends: Any = torch.backends
     cudnn = backends.cudnn
-    if hasattr(cudnn, "conv"):
-        for product in (backends.cuda.matmul, cudnn.conv, cudnn.rnn):
-            _set(undo, product, fp32_precision="ieee")
-        try:
-            _ = cudnn.allow_tf32
-        except RuntimeError:  # so it is still true
-            undo.callback(setattr, cudnn, "allow_tf32", True)
-            cudnn.allow_tf32 = False  # which also clears its successors
-            cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
-        return
-    precision = torch.get_float32_matmul_precision()
-    undo.callback(torch.set_float32_matmul_precision, precision)
-    torch.set_float32_matmul_precision("highest")
-    _set(undo, cudnn, allow_tf32=False)
+    for product in (backends.cuda.matmul, cudnn.conv, cudnn.rnn):
+        _set(undo, product, fp32_precision="ieee")
+    try:
+        _ = cudnn.allow_tf32
+    except RuntimeError:  # so it is still true
+        undo.callback(setattr, cudnn, "allow_tf32", True)
+        cudnn.allow_tf32 = False  # which also clears its successors
+        cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
 
 
 def _no_cudnn_if_recurrent(module: nn.Module, _: object) -> None:

@@ -21,7 +21,7 @@ class Number(str):
     value: float
     std: float
 
-    def __new__(cls, text: str, value: float | None, std: float = math.nan) -> "Number":
+    def __new__(cls, text: str, value: float | None, std: float = math.nan) -> Number:
         """Attach the values to a text; None stands for NaN."""
         number = super().__new__(cls, text)
         number.markup = as_html(text)

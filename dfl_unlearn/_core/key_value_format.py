@@ -99,7 +99,7 @@ def _safe_equal(one: Any, other: Any) -> bool:
     """Compare two values; arrays and others without a truth value count as unequal."""
     try:
         return one is other or bool(one == other)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return False
 
 
@@ -113,7 +113,7 @@ def _format_value(value: Any) -> str:
         value = sorted(value, key=str)
     try:
         text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
-    except (TypeError, ValueError):  # not JSON-serialisable
+    except TypeError, ValueError:  # not JSON-serialisable
         text = repr(value)
         if " at 0x" in text:  # an address differs between processes
             text = type(value).__name__

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from itertools import pairwise
 from time import monotonic
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.context_variables import temporarily_set
@@ -30,7 +30,6 @@ _TICK_SECONDS = 0.25
 _LINE_SECONDS = (5.0, 60.0)  # shortest and longest pause between two lines of a log
 _BAR_CELLS = 10
 
-_T = TypeVar("_T")
 
 _SHOWN: ContextVar[bool] = ContextVar("progress", default=True)
 
@@ -112,7 +111,7 @@ def phase(
         work.close(finished=finished)
 
 
-def counted(items: Sequence[_T], label: str, unit: str) -> Iterator[_T]:
+def counted[T](items: Sequence[T], label: str, unit: str) -> Iterator[T]:
     """Yield items as a phase within an enclosing ``phase``; without one, only yield.
 
     The enclosing phase ends this one even if the iterator is abandoned.
@@ -244,7 +243,7 @@ class _TerminalBar:
     def _columns(self) -> int:
         try:
             return max(os.get_terminal_size(self._stream.fileno()).columns or 80, 3)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 80
 
     def _write(self, line: str) -> None:

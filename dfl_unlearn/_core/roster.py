@@ -58,7 +58,7 @@ class Roster:
     is_anonymous: bool = False
 
     @classmethod
-    def anonymous(cls, n: int) -> "Roster":
+    def anonymous(cls, n: int) -> Roster:
         """Return the roster of n peers without names."""
         return cls(tuple(map(str, range(n))), is_anonymous=True)
 

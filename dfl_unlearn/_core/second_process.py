@@ -10,18 +10,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from multiprocessing.connection import Connection
-from typing import TypeVar
 
 from dfl_unlearn._core.graceful_shutdown import exit_with_parent
 from dfl_unlearn._core.progress import showing_progress
-
-_T = TypeVar("_T")
 
 FORK_ALLOWED: ContextVar[bool] = ContextVar("fork allowed", default=False)
 
 
 @contextmanager
-def computed_ahead(work: Callable[[], _T]) -> Iterator[Callable[[], _T | None]]:
+def computed_ahead[T](work: Callable[[], T]) -> Iterator[Callable[[], T | None]]:
     """Start ``work`` in a second process; yield a function that waits for its result.
 
     That function returns None if no process was started or if it failed; the caller
@@ -35,8 +32,8 @@ def computed_ahead(work: Callable[[], _T]) -> Iterator[Callable[[], _T | None]]:
     process = context.Process(target=_send_result, args=(work, sender))
 
     @cache
-    def result() -> _T | None:
-        found: _T | None = None
+    def result() -> T | None:
+        found: T | None = None
         with suppress(EOFError, OSError):  # no result, or an incomplete one
             found = receiver.recv()
         return found

@@ -17,7 +17,7 @@ def terminal_width() -> int | None:
     """Return the columns of standard output, or None if it is no terminal."""
     try:
         columns = os.get_terminal_size(sys.stdout.fileno()).columns
-    except (AttributeError, OSError, ValueError):  # absent, redirected or closed
+    except AttributeError, OSError, ValueError:  # absent, redirected or closed
         return None
     return max(columns or 80, _NARROWEST)
 

@@ -6,9 +6,7 @@ the key ``tuned_on``.
 
 import copy
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 TUNED_ON = "tuned_on"
 _ATTRIBUTE = "_tuning_record"
@@ -27,7 +25,7 @@ def tuning_of(protocol: object) -> TuningRecord | None:
     return getattr(protocol, _ATTRIBUTE, None)
 
 
-def with_tuning(protocol: T, record: TuningRecord | None) -> T:
+def with_tuning[T](protocol: T, record: TuningRecord | None) -> T:
     """Return a copy of a protocol with another record, or with none."""
     marked = copy.copy(protocol)
     object.__setattr__(marked, _ATTRIBUTE, record)

@@ -505,7 +505,7 @@ class Certificate:
         """Likewise the ``pending_peers``."""
         return self._shown([f"peer:{peer}" for peer in self.pending_peers])
 
-    def among(self, roster: Roster) -> "Certificate":
+    def among(self, roster: Roster) -> Certificate:
         """Return the certificate with the names of its run's peers."""
         if self.peer_names or not roster.has_names:
             return self
@@ -574,7 +574,7 @@ class Certificate:
         return json.dumps(record, indent=2, allow_nan=False)
 
     @classmethod
-    def from_json(cls, text: str) -> "Certificate":
+    def from_json(cls, text: str) -> Certificate:
         """Parse a certificate written by ``to_json``.
 
         Args:

@@ -42,7 +42,7 @@ class Evidence:
         request_id: str,
         assumptions: Sequence[Assumption],
         notes: Sequence[str] = (),
-    ) -> "Evidence":
+    ) -> Evidence:
         """Return the measured values among a certificate's assumptions and notes."""
         found = tuple(a for a in assumptions if without_measured_value(a) != a)
         return cls(
@@ -72,7 +72,7 @@ class Evidence:
         return json.dumps(told, indent=2, allow_nan=False)
 
     @classmethod
-    def from_json(cls, text: str) -> "Evidence":
+    def from_json(cls, text: str) -> Evidence:
         """Parse the output of ``to_json``; raise ``StoreCorruptError`` if invalid."""
         try:
             record = from_json(text)

@@ -56,13 +56,13 @@ class GuaranteeStatement:
     is_refuted: bool = False
 
     @classmethod
-    def of_status(cls, status: str, scope: str = "joint") -> "GuaranteeStatement":
+    def of_status(cls, status: str, scope: str = "joint") -> GuaranteeStatement:
         """Return the statement where only a status and a scope were stored."""
         limits = (SCOPE_LIMITS[scope],) if scope in SCOPE_LIMITS else ()
         return cls(status=status, is_exact=status == "exact", limits=limits)
 
     @classmethod
-    def weakest(cls, given: Iterable["GuaranteeStatement"]) -> "GuaranteeStatement":
+    def weakest(cls, given: Iterable[GuaranteeStatement]) -> GuaranteeStatement:
         """Return what holds for all of several results; no certificate for none."""
         statements = list(given)
         if not statements:
@@ -76,11 +76,11 @@ class GuaranteeStatement:
             is_refuted=any(one.is_refuted for one in statements),
         )
 
-    def refuted(self) -> "GuaranteeStatement":
+    def refuted(self) -> GuaranteeStatement:
         """Return the statement after a measurement has refuted its exactness."""
         return replace(self, status="heuristic", is_exact=False, is_refuted=True)
 
-    def at_epsilon(self, epsilon: float | None) -> "GuaranteeStatement":
+    def at_epsilon(self, epsilon: float | None) -> GuaranteeStatement:
         """Return the statement as ``vacuous`` if this epsilon bounds nothing."""
         if self.holds and (epsilon or 0) > VACUOUS_ABOVE:
             return replace(self, status="vacuous")

@@ -17,7 +17,7 @@ relation         neighbours                                          sensitivity
 
 import math
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
@@ -154,7 +154,7 @@ class DiscreteGaussianMechanism:
         return self.noise_std / self.sensitivity if self.sensitivity else math.inf
 
 
-Mechanism: TypeAlias = (
+type Mechanism = (
     GaussianMechanism | SampledGaussianMechanism | DiscreteGaussianMechanism
 )
 

@@ -184,7 +184,7 @@ def _run_argument(run: "TrainedRun") -> str:
 
 def _unlearn_command(run: "TrainedRun") -> tuple[str, str]:
     """Return a command that unlearns a peer of a stored run, and that peer."""
-    peer = run.topology.roster.label(run.data.retained.nonzero()[0][:6][-1])
+    peer = run.topology.roster.label(int(run.data.retained.nonzero()[0][:6][-1]))
     return f"dfl-unlearn unlearn {_run_argument(run)} --peer {quote(peer)} --all", peer
 
 

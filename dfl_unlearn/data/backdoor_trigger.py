@@ -102,10 +102,10 @@ class Backdoor:
     trigger: Trigger
     target: int
     poisoned: tuple[int, ...] = field(default=(), compare=False, repr=False)
-    several: tuple["Backdoor", ...] = field(default=(), repr=False)
+    several: tuple[Backdoor, ...] = field(default=(), repr=False)
     triggered_rows: tuple[int, int] = field(default=(0, 0), compare=False, repr=False)
 
-    def followed_by(self, later: "Backdoor") -> "Backdoor":
+    def followed_by(self, later: Backdoor) -> Backdoor:
         """Return the backdoor of data in which another one is planted after this."""
         distinct = list(self.several or (self,))
         if later in distinct:  # further samples get the same trigger and target

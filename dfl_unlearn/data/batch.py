@@ -70,7 +70,7 @@ class TensorBatch:
         """Return the number of samples R."""
         return self.labels.shape[0]
 
-    def take(self, rows: NDArray[np.int64]) -> "TensorBatch":
+    def take(self, rows: NDArray[np.int64]) -> TensorBatch:
         """Return a copy of the samples at these indices."""
         index = torch.from_numpy(rows)
         if self.inputs.is_contiguous() and index.ndim == 1 and not (rows < 0).any():

@@ -177,12 +177,12 @@ def _sources(
         return [(hidden and Numbering(hidden.names, hidden.fixed, False), rows)]
     if numbering is None:
         return [(None, rows)]
-    certain = numbering.certain and labels[rows].max() < len(numbering.names)
+    certain = numbering.certain and bool(labels[rows].max() < len(numbering.names))
     if depth:  # a wrapper may do anything, so compare what it gave with the original
         stored = np.asarray(getattr(dataset, "targets", ()))
         known = stored.shape == (len(dataset),)
         certain = certain and known and np.array_equal(stored[index], labels[rows])
-    return [(Numbering(numbering.names, numbering.fixed, bool(certain)), rows)]
+    return [(Numbering(numbering.names, numbering.fixed, certain), rows)]
 
 
 def _wrapped(dataset: Any) -> Any:

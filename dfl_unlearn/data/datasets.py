@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.input_layout import InputLayout
@@ -25,7 +26,7 @@ from dfl_unlearn.data.reuse import last_result
 from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.registry import ADDED_NAMES, E, Registry, field_names
+from dfl_unlearn.registry import ADDED_NAMES, Registry, field_names
 from dfl_unlearn.rng import RngTree
 
 _TEST_SHARE = 0.2
@@ -248,7 +249,7 @@ def standardization_assumption(rows: str) -> Assumption:
 class _DatasetRegistry(Registry[Dataset]):
     """Registry that adds the options ``rows`` and ``test_rows`` to its entries."""
 
-    def register(self, name: str) -> Callable[[E], E]:
+    def register[E: Callable[..., Any]](self, name: str) -> Callable[[E], E]:
         """Return a decorator that registers a function which returns a ``Dataset``.
 
         A function that takes one of the two options itself is registered unchanged.
@@ -272,7 +273,7 @@ class _DatasetRegistry(Registry[Dataset]):
         return last_result("dataset", (name, options), load)
 
 
-def _with_subsets(load: E) -> E:
+def _with_subsets[E: Callable[..., Any]](load: E) -> E:
     """Return ``load`` with the arguments of ``Dataset.subset`` in its signature."""
 
     @wraps(load)
@@ -285,7 +286,7 @@ def _with_subsets(load: E) -> E:
     try:
         known = inspect.signature(load, eval_str=True)
     except NameError:  # an annotation that only type checkers can resolve
-        known = inspect.signature(load)
+        known = signature(load)
     kind = inspect.Parameter.KEYWORD_ONLY
     added = [
         inspect.Parameter(name, kind, default=None, annotation=int | None)

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import prod
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,7 +21,6 @@ from dfl_unlearn.errors import DataError
 
 Name = str | int
 """The key of a part in a dict, or its position in a tuple."""
-Data = TypeVar("Data", bound=Any)  # ``PeerData`` or ``Dataset``
 
 _EXACT = 2**24  # float32 holds every integer below
 _LOG = logging.getLogger(__name__)
@@ -155,7 +154,7 @@ def reject_inexact(place: str, names: set[Name]) -> None:
         )
 
 
-def with_one_input(data: Data, reader: str = "") -> Data:
+def with_one_input[Data: Any](data: Data, reader: str = "") -> Data:
     """Return a ``PeerData`` or ``Dataset`` with one input per sample.
 
     That is the main entry of a dict, or a tuple's joined parts. If a ``reader`` is
@@ -194,7 +193,9 @@ def with_one_input(data: Data, reader: str = "") -> Data:
     return replace(data, **changes)
 
 
-def require_one_input(data: Data, reader: str, *, images: bool = False) -> Data:
+def require_one_input[Data: Any](
+    data: Data, reader: str, *, images: bool = False
+) -> Data:
     """Return the data for a ``reader`` of one input, which may have to be an image.
 
     Raises:

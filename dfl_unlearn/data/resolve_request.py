@@ -26,7 +26,7 @@ from dfl_unlearn.topology.graph import Topology
 
 # The forget set that last passed validation against each dataset. Both are immutable,
 # so ``resolve`` need not check the same pair again.
-_VALIDATED: "WeakKeyDictionary[PeerData, tuple[object, ...]]" = WeakKeyDictionary()
+_VALIDATED: WeakKeyDictionary[PeerData, tuple[object, ...]] = WeakKeyDictionary()
 
 
 def resolve(

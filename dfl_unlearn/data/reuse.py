@@ -4,13 +4,11 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
 from dfl_unlearn._core.context_variables import temporarily_set
-
-T = TypeVar("T")
 
 _LAST: ContextVar[dict[str, tuple[object, Any]] | None] = ContextVar(
     "_LAST", default=None
@@ -28,7 +26,7 @@ def reusing_data(results: dict[str, Any] | None = None) -> Iterator[None]:
         yield
 
 
-def last_result(kind: str, key: object, compute: Callable[[], T]) -> T:
+def last_result[T](kind: str, key: object, compute: Callable[[], T]) -> T:
     """Return ``compute()``, or the block's last result of this kind if keys agree."""
     last = _LAST.get()
     if last is None:

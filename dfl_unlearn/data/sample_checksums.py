@@ -75,9 +75,10 @@ def of_labels(labels: Tensor, classes: Sequence[Value] | None) -> Index:
     for k, label in enumerate(classes):
         try:
             sums[k] = of_labels(Tensor([float(label)]), None)[0]
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             continue
-    return np.take(sums, labels.numpy())
+    taken: NDArray[np.int64] = np.take(sums, labels.numpy())
+    return taken
 
 
 def _mixed(words: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -63,7 +63,7 @@ class SourceRecords:
     split_seed: int | None = None
 
     @classmethod
-    def in_order(cls, name: str, rows: int, tests: int) -> "SourceRecords":
+    def in_order(cls, name: str, rows: int, tests: int) -> SourceRecords:
         """Describe a source that is the training set itself."""
         return cls(
             name=name,
@@ -72,12 +72,12 @@ class SourceRecords:
             test_origin=np.full(tests, ELSEWHERE),
         )
 
-    def without_tests(self, tests: int) -> "SourceRecords":
+    def without_tests(self, tests: int) -> SourceRecords:
         """Return the records for another test set, of samples from elsewhere."""
         elsewhere = np.full(tests, ELSEWHERE)
         return replace(self, test_origin=elsewhere, test_ids=None, test_checksums=None)
 
-    def taking(self, train: Index, test: Index) -> "SourceRecords":
+    def taking(self, train: Index, test: Index) -> SourceRecords:
         """Return the records of a subset of the training and the test samples."""
         ids, sums = self.test_ids, self.test_checksums
         return replace(

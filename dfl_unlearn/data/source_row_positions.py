@@ -114,7 +114,7 @@ class SourceLayout:
     test_checksums: Index | None = None
 
     @classmethod
-    def of(cls, data: PeerData) -> "SourceLayout":
+    def of(cls, data: PeerData) -> SourceLayout:
         """Return the layout of the data, without what ``erase`` would remove."""
         records, rest = with_checksums(data), without_departed_tests(data)
         assert records.checksums is not None
@@ -162,6 +162,7 @@ def missing_rows(source: Dataset | PeerData, layout: SourceLayout) -> Index:
     """Return the former positions of the retained samples that a source lacks."""
     if layout.checksums is None or layout.test_origin is None:
         return np.zeros(0, np.int64)
+    assert layout.test_checksums is not None
     wanted = np.r_[layout.checksums, layout.test_checksums]
     absent = (_find_in_pool(wanted, source) < 0) & (wanted != 0)
     origin = np.r_[layout.origin, layout.test_origin][absent]
@@ -226,7 +227,7 @@ def _matches_by_position(
     train_at, test_at = layout.origin, np.arange(len(layout.test_owner))
     if shared := bool(len(layout.held_out)):
         held = source.held_out
-        if held is None or (held.sum(), (~held).sum()) != (len(test), len(train)):
+        if held is None or held.sum() != len(test) or (~held).sum() != len(train):
             return
         train = test = np.r_[train, test][np.argsort(np.argsort(held, kind="stable"))]
         train_at = np.flatnonzero(~layout.held_out)[layout.origin]

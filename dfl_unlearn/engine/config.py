@@ -189,10 +189,10 @@ class LocalSteps:
                     f"{self.lr_schedule!r}, got {self.cosine_rounds}; use cosine"
                 )
 
-    def check(self, config: "SimulationConfig") -> None:
+    def check(self, config: SimulationConfig) -> None:
         """Accept any configuration; subclasses that are not ``known`` reject some."""
 
-    def scheduled(self, schedule: Schedule, rounds: int) -> "LocalSteps":
+    def scheduled(self, schedule: Schedule, rounds: int) -> LocalSteps:
         """Return a copy with a custom learning-rate schedule as ``lr_steps``.
 
         Only a scheduler's learning rates are used, and all parameter groups must have
@@ -490,7 +490,7 @@ class SimulationConfig:
             check_trainer_supports_faults(self.faults, self)
 
     @classmethod
-    def plain(cls, **settings: Any) -> "SimulationConfig":
+    def plain(cls, **settings: Any) -> SimulationConfig:
         """Return a configuration that takes nothing from ``converging``.
 
         Unless ``settings`` say otherwise, it is D-SGD as the theory describes it: 100
@@ -524,7 +524,7 @@ class SimulationConfig:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         return {name: x for name, x in values.items() if not is_unstated(x)}
 
-    def calibrated(self) -> "SimulationConfig":
+    def calibrated(self) -> SimulationConfig:
         """Return the settings with a target epsilon replaced by its noise."""
         calibrate = getattr(self.trainer, "calibrate_noise", None)
         return self if calibrate is None else calibrate(self)

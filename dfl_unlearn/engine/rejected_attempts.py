@@ -61,7 +61,7 @@ class Refusals:
                 "%s: has a corrupt line, which is treated as covering all samples", path
             )
 
-    def kept_in(self, path: Path) -> "Refusals":
+    def kept_in(self, path: Path) -> Refusals:
         """Return this log merged into the file ``path`` and bound to that file."""
         found = Refusals(path)
         for known in self._entries():
@@ -69,7 +69,7 @@ class Refusals:
                 found._add(*known)
         return found
 
-    def planned(self, attempts: Iterable[str]) -> "Refusals":
+    def planned(self, attempts: Iterable[str]) -> Refusals:
         """Return a view of the log that ignores attempts fixed in advance."""
         found = Refusals()
         found.path, found._noted = self.path, self._noted

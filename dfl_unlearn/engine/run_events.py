@@ -92,7 +92,7 @@ class RunEvent:
         return {**vars(self), "reads": reads}
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "RunEvent":
+    def from_json(cls, stored: Mapping[str, Any]) -> RunEvent:
         """Read what ``to_json`` returned."""
         reads = None if stored["reads"] is None else frozenset(stored["reads"])
         return _validated(**{**stored, "reads": reads})

@@ -55,7 +55,7 @@ class PeerState:
             [wide[: c.numel()].view(c.shape).copy_(c).mean(0) for c in columns]
         )
 
-    def without(self, left: Sequence[int]) -> "PeerState":
+    def without(self, left: Sequence[int]) -> PeerState:
         """Return the state with departed peers' rows replaced by the others' average.
 
         Returns:

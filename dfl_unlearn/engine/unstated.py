@@ -6,9 +6,7 @@ such as those of ``dataclasses.replace``.
 """
 
 import copy
-from typing import TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 _MARK = "_is_unstated"
 
@@ -21,7 +19,7 @@ class _String(str):
     """A string that can carry the mark."""
 
 
-def unstated(plain: T) -> T:
+def unstated[T](plain: T) -> T:
     """Return a placeholder that equals an integer, a string or a dataclass."""
     marked: object
     if isinstance(plain, int):

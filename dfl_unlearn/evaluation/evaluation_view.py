@@ -76,7 +76,7 @@ class Subset(TensorBatch):
     index: Tensor
 
     @classmethod
-    def of(cls, batch: TensorBatch, index: Tensor) -> "Subset":
+    def of(cls, batch: TensorBatch, index: Tensor) -> Subset:
         """Return the samples of a batch at the given positions."""
         inputs, labels = batch.inputs[index], batch.labels[index]
         if isinstance(batch, Subset):
@@ -204,7 +204,7 @@ class EvaluationView:
                 )
 
     @classmethod
-    def of(cls, outcome: Outcome) -> "EvaluationView":
+    def of(cls, outcome: Outcome) -> EvaluationView:
         """Return the view of an outcome, with the unlearned models selected."""
         run = outcome.run
         if run.data.preprocessing is not None:
@@ -275,7 +275,7 @@ class EvaluationView:
             for peer in peers_with_operators(personal)
         }
 
-    def at(self, world: World) -> "EvaluationView":
+    def at(self, world: World) -> EvaluationView:
         """Return the view of the original, unlearned or retrained models.
 
         Args:
@@ -299,7 +299,7 @@ class EvaluationView:
         return self._cached_views[world]
 
     @cached_property
-    def _cached_views(self) -> dict[World, "EvaluationView"]:
+    def _cached_views(self) -> dict[World, EvaluationView]:
         return {}
 
     @cached_property
@@ -323,7 +323,7 @@ class EvaluationView:
             return self.influence
         return spread_scores(self.outcome.run, self.request.requester, [metric])
 
-    def only(self, peer: int) -> "EvaluationView":
+    def only(self, peer: int) -> EvaluationView:
         """Return the view of one peer's model, evaluated on the same samples.
 
         Args:
@@ -335,14 +335,14 @@ class EvaluationView:
         self.data.check_peer(peer)
         return self._of_rows(slice(peer, peer + 1), peer=peer, cache=Cache())
 
-    def sampled(self, peers: tuple[int, ...]) -> "EvaluationView":
+    def sampled(self, peers: tuple[int, ...]) -> EvaluationView:
         """Return the view of some remaining peers, for ``SAMPLED_METRICS``.
 
         Its cache must serve no view of other peers.
         """
         return self._of_rows(list(peers), sample=peers)
 
-    def _of_rows(self, rows: slice | list[int], **changes: Any) -> "EvaluationView":
+    def _of_rows(self, rows: slice | list[int], **changes: Any) -> EvaluationView:
         for world, state in self._states().items():
             if state is not None:
                 changes[world] = PeerState(params=state.params[rows], round=state.round)

@@ -82,7 +82,7 @@ class Targets:
         return len(self.batch) // 2
 
     @classmethod
-    def of(cls, view: EvaluationView) -> "Targets":
+    def of(cls, view: EvaluationView) -> Targets:
         """Sample up to ``PAIRS`` pairs of targets, reproducibly per request.
 
         Returns:

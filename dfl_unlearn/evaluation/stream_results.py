@@ -65,7 +65,7 @@ class Step:
         }
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "Step":
+    def from_json(cls, stored: Mapping[str, Any]) -> Step:
         """Read what ``to_json`` returned."""
         words, claim = stored["guarantee"], stored["certificate"]
         prepared, retained = stored["preparation"], stored["retained_epsilon"]
@@ -99,7 +99,7 @@ class Stream(NamedTuple):
         return self._asdict() | {"steps": [step.to_json() for step in self.steps]}
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "Stream":
+    def from_json(cls, stored: Mapping[str, Any]) -> Stream:
         """Read what ``to_json`` returned."""
         texts = {key: str(stored[key]) for key in ("name", "label", "error", "message")}
         steps = tuple(map(Step.from_json, stored["steps"]))
@@ -179,7 +179,7 @@ class StreamResults:
         folder.write_json(STREAMS, {"format": RELEASE, **stored})
 
     @classmethod
-    def read(cls, folder: RunFolder) -> "StreamResults":
+    def read(cls, folder: RunFolder) -> StreamResults:
         """Return the results in a run folder."""
         if not folder.path(STREAMS).is_file():
             raise MissingInputError(

@@ -29,7 +29,7 @@ def evaluate_training(run: TrainedRun, metrics: Iterable[str] = ()) -> ResultsTa
     names = dict.fromkeys([f"test-{run.score}", *metrics])
     scores = evaluate(unchanged, (), "before", optional=names)
     totals: dict[str, float | None] = {
-        "cost-payload-bytes": run.traffic().bytes[-1:].sum(),
+        "cost-payload-bytes": run.traffic().bytes[-1:].sum().item(),
         EPSILON: run.privacy.epsilon if run.privacy else None,
     }
     if run.history is not None and run.history.simulated_seconds is not None:

@@ -18,8 +18,8 @@ try:
     from flwr.supercore.task_identity import TaskIdentity
 except ImportError as error:
     raise DependencyError(
-        "flwr: must be installed with the module layout of version 1.41, got "
-        f"{error}; run pip install 'flwr>=1.41,<1.43'"
+        "flwr: must be installed with the module layout of version 1.47, got "
+        f"{error}; run pip install 'flwr>=1.47,<1.48'"
     ) from error
 
 SERVER = 0  # the server's Flower node id; peer i is node i + 1

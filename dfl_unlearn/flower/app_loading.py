@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import reduce
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from flwr.clientapp import ClientApp
@@ -41,7 +41,6 @@ _MOST_LINES = 500
 
 Value = bool | int | float | str
 Given = str | os.PathLike[str] | tuple[ClientApp, ServerApp]
-_Component = TypeVar("_Component", ClientApp, ServerApp)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,9 +217,9 @@ def _check_overrides(
             )
 
 
-def _import_component(
-    folder: Path, reference: str, kind: type[_Component]
-) -> _Component:
+def _import_component[Component: (ClientApp, ServerApp)](
+    folder: Path, reference: str, kind: type[Component]
+) -> Component:
     module, _, name = reference.partition(":")
     importlib.invalidate_caches()
     _check_module_clash(folder, module.partition(".")[0])

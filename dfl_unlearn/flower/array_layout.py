@@ -62,7 +62,7 @@ class ArrayLayout:
     dtype: np.dtype[Any]
 
     @classmethod
-    def of(cls, arrays: ArrayRecord) -> "ArrayLayout":
+    def of(cls, arrays: ArrayRecord) -> ArrayLayout:
         """Return the layout of a model."""
         places, size = {}, 0
         dtype: np.dtype[Any] = np.dtype(np.float32)
@@ -158,7 +158,7 @@ def _decode_array(name: str, array: Array) -> NDArray[Any]:
     """Decode an array; a NumPyClient leaves ``dtype`` and ``shape`` empty."""
     try:
         value = array.numpy()
-    except (TypeError, ValueError, EOFError):
+    except TypeError, ValueError, EOFError:
         got = f"bytes of the kind {safe_repr(array.stype)}"
     else:
         if value.dtype.kind in "fiub":

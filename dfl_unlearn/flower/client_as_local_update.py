@@ -119,7 +119,7 @@ class AppSteps(LocalSteps):
             _load_client_app(self.app)
 
     @classmethod
-    def stored(cls, *, app: str, **others: Any) -> "AppSteps":
+    def stored(cls, *, app: str, **others: Any) -> AppSteps:
         """Return the steps stored in a run folder; they never import their app."""
         return cls(app=_StoredAppName(app), **others)
 
@@ -163,7 +163,7 @@ class AppSteps(LocalSteps):
                     f"steps, got {got}; {remedy}"
                 )
 
-    def taker(self, model: FlatModel, peers: int) -> "_AppCaller":
+    def taker(self, model: FlatModel, peers: int) -> _AppCaller:
         """Return the app's caller; see ``engine.kernels.interface.ExternalSteps``."""
         if self.peers is not None:
             why = "every peer needs a partition of the app"

@@ -104,10 +104,20 @@ class LocalGrid(Grid):
                 raise
         return [message.metadata.message_id for message in sent]
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
-        """Return the replies to these messages, each once."""
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> list[Message]:
+        """Return the replies to these messages, or to all, each once.
+
+        Flower accepts the ids under either name.
+        """
+        asked = message_ids if reply_to_message_ids is None else reply_to_message_ids
         with self._lock:
-            return [self._replies.pop(m) for m in message_ids if m in self._replies]
+            asked = list(self._replies) if asked is None else asked
+            return [self._replies.pop(m) for m in asked if m in self._replies]
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

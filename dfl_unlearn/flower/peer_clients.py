@@ -59,7 +59,7 @@ class Instruction:
         """The kind without its action."""
         return self.kind.partition(".")[0]
 
-    def as_evaluation(self) -> "Instruction":
+    def as_evaluation(self) -> Instruction:
         """Convert a training instruction to an evaluation instruction."""
         rename = _compat.evaluate_record_name
         records = RecordDict({rename(k): v for k, v in self.records.items()})
@@ -85,7 +85,7 @@ class AppRunSetup:
     secret: bytes | None = field(default=None, repr=False)
     absent: frozenset[int] = frozenset()
 
-    def without(self, absent: Iterable[int | str]) -> "AppRunSetup":
+    def without(self, absent: Iterable[int | str]) -> AppRunSetup:
         """Return the setup with these peers, and departed ones, marked absent."""
         if isinstance(absent, str) or not isinstance(absent, Iterable):
             validate.of_type(list, why="e.g. [3]", absent=absent)
@@ -140,7 +140,7 @@ class FlowerPeers:
         self.models = PeerModels(start, self.setup.schedule, shared)
         self.start = self.models.start
 
-    def untrained_copy(self, setup: AppRunSetup) -> "FlowerPeers":
+    def untrained_copy(self, setup: AppRunSetup) -> FlowerPeers:
         """Return untrained peers with the same initial model."""
         assert self.start is not None
         other = FlowerPeers(setup)

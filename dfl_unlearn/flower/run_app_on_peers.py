@@ -40,7 +40,7 @@ def run_app(
     flower_log: bool = False,
     run_config: Mapping[str, Any] | None = None,
     **settings: Any,
-) -> "AppNetwork":
+) -> AppNetwork:
     """Train an unchanged Flower app peer to peer, in this process.
 
     The app's server decides who trains and how. Each peer trains its local model and
@@ -169,7 +169,7 @@ class AppNetwork:
     def stacked(self) -> dict[str, NDArray[Any]]:
         """Return every array of the model by name, with a first axis over peers."""
         models = self._peers.models
-        each = list(map(models.layout.named, models.rows, models.counters))
+        each = list(map(models.layout.named, models.rows, models.counters, strict=True))
         return {name: np.stack([one[name] for one in each]) for name in each[0]}
 
     def own(self) -> dict[int, Figures]:
@@ -181,7 +181,7 @@ class AppNetwork:
             found = {order.peer: self._peers.query_metrics(order) for order in orders}
         return {peer: figures for peer, figures in found.items() if figures}
 
-    def again(self, *, absent: Iterable[int | str] = ()) -> "AppNetwork":
+    def again(self, *, absent: Iterable[int | str] = ()) -> AppNetwork:
         """Retrain from scratch with the same instructions and random streams.
 
         Args:
@@ -197,7 +197,7 @@ class AppNetwork:
                 pass
         return AppNetwork(other, progress=self._progress)
 
-    def without(self, peer: int | str) -> tuple["AppNetwork", InfluenceTrace]:
+    def without(self, peer: int | str) -> tuple[AppNetwork, InfluenceTrace]:
         """Retrain without a peer's data, and compare the models round by round.
 
         Args:

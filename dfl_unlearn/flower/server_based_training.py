@@ -143,7 +143,7 @@ class FlowerStrategy:
     _unused: ClassVar[Strategy | None] = None  # set per instance by ``of``
 
     @classmethod
-    def of(cls, strategy: Strategy, rounds: int) -> "FlowerStrategy":
+    def of(cls, strategy: Strategy, rounds: int) -> FlowerStrategy:
         """Return the trainer that follows a copy of a strategy."""
         why = "e.g. FedAdam() of flwr.serverapp.strategy"
         validate.of_type(Strategy, why=why, strategy=strategy)
@@ -168,7 +168,7 @@ class FlowerStrategy:
         return made
 
     @classmethod
-    def stored(cls, *, name: str, settings: str, rounds: int) -> "FlowerStrategy":
+    def stored(cls, *, name: str, settings: str, rounds: int) -> FlowerStrategy:
         """Return the trainer that a run folder describes; it cannot train."""
         validate.of_type(str, name=name, settings=settings)
         validate.integer(rounds=rounds, at_least=1)
@@ -210,7 +210,7 @@ class FlowerStrategy:
         if config.rounds > self.rounds:
             self._require_strategy()
 
-    def backend(self) -> "_StrategyBackend":
+    def backend(self) -> _StrategyBackend:
         """Return a server with a fresh copy of the strategy."""
         return _StrategyBackend(
             copy.deepcopy(self._require_strategy()), goes_on=self.goes_on

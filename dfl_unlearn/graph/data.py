@@ -203,7 +203,7 @@ class GraphData:
             digest.update(np.ascontiguousarray(array).data)
         return digest.hexdigest()
 
-    def __deepcopy__(self, _: dict[int, Any]) -> "GraphData":
+    def __deepcopy__(self, _: dict[int, Any]) -> GraphData:
         """Return the graph itself, since it is immutable."""
         return self
 
@@ -224,7 +224,7 @@ class Surroundings:
     @classmethod
     def of(
         cls, graph: GraphData, centres: NDArray[np.int64], hops: int
-    ) -> "Surroundings":
+    ) -> Surroundings:
         """Return the subgraph induced by the nodes within ``hops`` of the centres.
 
         The output of a GNN of that depth equals that on the full graph at the centres,

@@ -289,7 +289,7 @@ def _label_sort_key(label: Any) -> tuple[bool, float, str]:
     """Return a sort key that puts numbers, also numeric strings, first by value."""
     try:
         return False, float(label), ""
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True, 0.0, str(label)
 
 
@@ -400,7 +400,7 @@ def _feature_matrix(
                 np.atleast_1d(np.asarray(graph.nodes[name][each], dtype=np.float32))
                 for each in wanted
             ]
-        except (KeyError, ValueError, TypeError):
+        except KeyError, ValueError, TypeError:
             raise DataError(
                 "features: must be numbers at every node, got none in "
                 f"{validate.safe_repr(features)} of node {validate.safe_repr(name)}; "

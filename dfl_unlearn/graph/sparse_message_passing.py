@@ -30,7 +30,7 @@ class _SparsityPattern:
     shape: tuple[int, int]
 
     @cached_property
-    def transposed(self) -> tuple["_SparsityPattern", Tensor]:
+    def transposed(self) -> tuple[_SparsityPattern, Tensor]:
         """The transposed pattern, and the position of each of its entries here."""
         places = np.arange(len(self.columns))
         parts = places, self.columns.numpy(), self.offsets.numpy()
@@ -63,7 +63,7 @@ class SparseMatrix:
     _typed: dict[torch.dtype, Tensor] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, matrix: csr_array) -> "SparseMatrix":
+    def of(cls, matrix: csr_array) -> SparseMatrix:
         """Return a copy of a matrix."""
         return cls(_pattern(matrix), torch.from_numpy(matrix.data.copy()))
 
@@ -78,12 +78,12 @@ class SparseMatrix:
         return product
 
     @property
-    def transposed(self) -> "Transposed":
+    def transposed(self) -> Transposed:
         """A lazy transpose, for multiplication."""
         return Transposed(self)
 
     @cached_property
-    def turned(self) -> "SparseMatrix":
+    def turned(self) -> SparseMatrix:
         """The materialized transpose, cached.
 
         Do not read it inside a ``torch.func`` transform, whose wrapped tensors would be
@@ -94,7 +94,7 @@ class SparseMatrix:
         other.__dict__["turned"] = self
         return other
 
-    def dropped(self, rate: float, generator: torch.Generator) -> "SparseMatrix":
+    def dropped(self, rate: float, generator: torch.Generator) -> SparseMatrix:
         """Return a copy with entries dropped at ``rate`` < 1 and the rest scaled up."""
         kept = torch.rand(len(self._values), generator=generator) >= rate
         return SparseMatrix(self._pattern, self._values * (kept / (1 - rate)))

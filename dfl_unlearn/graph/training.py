@@ -74,7 +74,7 @@ class CarriedRequest:
 
 
 def assign_request_id(
-    trained: "TrainedGraph", request: ResolvedRequest
+    trained: TrainedGraph, request: ResolvedRequest
 ) -> ResolvedRequest:
     """Return the request with an id that is unique in the GNN's history.
 
@@ -106,7 +106,7 @@ def describe_method(name: str, method: object, budget: object) -> str:
 
 
 def attempt_identity(
-    trained: "TrainedGraph", request: ResolvedRequest, how: str
+    trained: TrainedGraph, request: ResolvedRequest, how: str
 ) -> Attempt:
     """Return the identity shared by all releases of an attempt.
 

@@ -451,7 +451,9 @@ class Verifier:
             if each.progress is not None
         )
         # These sentences are stored in verification.json, where programs compare them.
-        reasons = (f"progress towards retrained networks: {told}",) if told else ()
+        reasons: tuple[str, ...] = ()
+        if told:
+            reasons = (f"progress towards retrained networks: {told}",)
         # In units of each measure's own limit.
         far = {name: each.z_after / each.limit for name, each in measures.items()}
         apart = sorted((name for name in far if far[name] > 1), key=lambda n: -far[n])

@@ -44,7 +44,7 @@ class Encoded:
         """Number of texts."""
         return len(self.ids)
 
-    def take(self, rows: Tensor) -> "Encoded":
+    def take(self, rows: Tensor) -> Encoded:
         """Return some of the texts, with no more padding than they need."""
         lengths = self.lengths[rows]
         longest = int(lengths.max())
@@ -81,7 +81,7 @@ class Packed(Encoded):
     places: Tensor
 
     @classmethod
-    def of(cls, batch: Encoded, width: int = 64) -> "Packed":
+    def of(cls, batch: Encoded, width: int = 64) -> Packed:
         """Pack a batch into rows of ``width``, or of its longest text's length."""
         ends = batch.lengths.tolist()
         width = max(width, *ends)

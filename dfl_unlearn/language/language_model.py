@@ -203,7 +203,7 @@ class LanguageModel(ModelWithData):
         is_refused = cast(TextLossModule, self._module).refusal is not None
         return is_refused or bool(self._source) or self.encoder._differs_from_literal
 
-    def _with_encoder(self, encoder: Encoder) -> "LanguageModel":
+    def _with_encoder(self, encoder: Encoder) -> LanguageModel:
         """Return the model that follows the rule of this encoder."""
         if (network := self._literal_network()) is not None:
             return LanguageModel(network, encoder, self.texts, saw=self.saw)
@@ -221,7 +221,7 @@ class LanguageModel(ModelWithData):
         device = next(self._module.parameters()).device
         return None if network is None else network.to(device)
 
-    def _with_random_start(self) -> "LanguageModel":
+    def _with_random_start(self) -> LanguageModel:
         """Return the model whose runs begin at ``init``."""
         if not self.keeps_start:
             return self
@@ -242,7 +242,7 @@ class LanguageModel(ModelWithData):
             losses = self._forward_with_params(self.named(params), batch, scoring=True)
         return cast(list[Tensor], losses)
 
-    def on(self, texts: Sequence[Text]) -> "LanguageModel":
+    def on(self, texts: Sequence[Text]) -> LanguageModel:
         """Return the same model on other texts; frozen weights are shared."""
         found = copy.copy(self)
         found.texts = tuple(texts)
@@ -294,7 +294,7 @@ class LanguageModel(ModelWithData):
         contents = [text.contents() for text in self.texts]
         return sha256(json.dumps(contents).encode()).hexdigest()
 
-    def without_forgotten(self, data: PeerData) -> "LanguageModel":
+    def without_forgotten(self, data: PeerData) -> LanguageModel:
         """Return the model without the forgotten texts that no other peer holds."""
         samples = record_indices(data.store)
         tests = record_indices(data.test)[data.forgotten_tests]
@@ -302,7 +302,7 @@ class LanguageModel(ModelWithData):
         rows[np.setdiff1d(np.r_[samples, tests], samples[data.keep])] = -1
         return self.restored(rows, {})
 
-    def restored(self, rows: Index, layout: Layout) -> "LanguageModel":
+    def restored(self, rows: Index, layout: Layout) -> LanguageModel:
         """Return the model on the texts ``rows``, with a placeholder for each -1."""
         if np.array_equal(rows, np.arange(len(self.texts))):
             return self

@@ -193,7 +193,7 @@ class LoraModel(LanguageModel):
 
     def _rebuilt(
         self, encoder: Encoder, network: nn.Module, rank: int, alpha: float | None
-    ) -> "LoraModel":
+    ) -> LoraModel:
         return LoraModel(
             network,
             encoder,

@@ -40,7 +40,9 @@ def rouge_recalls(texts: Sequence[QAPair], answers: Sequence[str]) -> Array:
 
 def facts_given(texts: Sequence[QAPair], answers: Sequence[str]) -> Array:
     """Return 1 or 0 for each generated answer; see ``QAPair.is_given_by``."""
-    return np.array(list(map(QAPair.is_given_by, texts, answers)), np.float64)
+    return np.array(
+        list(map(QAPair.is_given_by, texts, answers, strict=True)), np.float64
+    )
 
 
 def probabilities(model: LanguageModel, params: Tensor, texts: Sequence[Text]) -> Array:

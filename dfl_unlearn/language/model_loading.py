@@ -23,7 +23,7 @@ from dfl_unlearn.rng import RngTree
 
 _WEIGHT_FILES = ("model.safetensors", "model.safetensors.index.json")
 
-DIFFERS_FROM_MAIN: "WeakKeyDictionary[nn.Module, ModelSpec]" = WeakKeyDictionary()
+DIFFERS_FROM_MAIN: WeakKeyDictionary[nn.Module, ModelSpec] = WeakKeyDictionary()
 """The results of ``load_network`` that the rule ``literal-inputs`` may change."""
 
 
@@ -108,7 +108,7 @@ def _has_file(spec: ModelSpec, name: str) -> bool:
         return Path(spec.name, name).is_file()
     try:
         return cached_file(spec.name, name, revision=spec.revision) is not None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -34,7 +34,7 @@ class TextLossModule(nn.Module):
         self.network = network
         self.encoded = encoded
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "TextLossModule":
+    def __deepcopy__(self, memo: dict[int, Any]) -> TextLossModule:
         """Return itself: one model owns it, and never modifies frozen weights."""
         return self
 

@@ -52,7 +52,7 @@ class QAPair:
         fact = self.value.strip() or self.answer.strip()
         return fact.casefold() in answer.casefold()
 
-    def paraphrased(self) -> "QAPair":
+    def paraphrased(self) -> QAPair:
         """Return the pair with its paraphrased question and answer."""
         return replace(
             self,

@@ -11,7 +11,7 @@ import math
 import warnings
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -26,10 +26,8 @@ from dfl_unlearn.rng import RngTree
 
 _log = logging.getLogger(__name__)
 
-Model = TypeVar("Model")
 
-
-def with_column_targets(model: Model, functions: Collection[str]) -> Model:
+def with_column_targets[Model](model: Model, functions: Collection[str]) -> Model:
     """Return a copy whose ``functions`` (``loss``, ``metric``) get a column."""
     if not isinstance(model, FlatModel) or not _user_functions(model):
         return model
@@ -41,7 +39,7 @@ def with_column_targets(model: Model, functions: Collection[str]) -> Model:
     return cast(Model, shaped)
 
 
-def with_target_shapes(
+def with_target_shapes[Model](
     model: Model, samples: LabelledSamples, num_classes: int, *, column: bool
 ) -> Model:
     """Choose the shapes for a model that has none; ``column`` is the one given."""

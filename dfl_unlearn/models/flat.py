@@ -335,7 +335,7 @@ class FlatModel:
         start: Start = "own",
         logits: int | str | None = None,
         metric: Loss | None = None,
-    ) -> "FlatModel":
+    ) -> FlatModel:
         """Create a model that trains as the module and the loss do in PyTorch.
 
         Pruned and weight-normalized layers keep their masks and parameters, and
@@ -502,7 +502,7 @@ class FlatModel:
             return given.weight is None and given.ignore_index < 0
         return given is nn.functional.nll_loss
 
-    def with_rules(self, rules: Collection[Rule]) -> "FlatModel":
+    def with_rules(self, rules: Collection[Rule]) -> FlatModel:
         """Return the model of a stored run, which follows those rules that fit it.
 
         ``load_run`` calls this; ``models.modules.rules`` lists the rules.
@@ -562,7 +562,7 @@ class FlatModel:
         """Record that the module or the loss draws random numbers in training."""
         self.drops = self.random = True
 
-    def with_signed_labels(self) -> "FlatModel":
+    def with_signed_labels(self) -> FlatModel:
         """Return a copy whose custom loss receives -1 and 1 for classes 0 and 1."""
         found = copy.copy(self)
         if self._loss is not None:
@@ -570,7 +570,7 @@ class FlatModel:
             found._loss.signed = True
         return found
 
-    def with_label_columns(self, count: int, loss: KnownLoss | None) -> "FlatModel":
+    def with_label_columns(self, count: int, loss: KnownLoss | None) -> FlatModel:
         """Return a copy for several labels per sample.
 
         Args:
@@ -599,13 +599,13 @@ class FlatModel:
         found.is_plain_cnn = False
         return found
 
-    def with_output_meaning(self, meaning: Meaning) -> "FlatModel":
+    def with_output_meaning(self, meaning: Meaning) -> FlatModel:
         """Return a copy that reads each of its K outputs in this way."""
         found = copy.copy(self)
         found.one_output = SingleOutput(meaning=meaning, column=False)
         return found
 
-    def without(self, request: ForgetRequest) -> "FlatModel":
+    def without(self, request: ForgetRequest) -> FlatModel:
         """Return the model after a request; only a graph request changes it."""
         if request.about_graph:
             raise UnsupportedModelError(
@@ -614,7 +614,7 @@ class FlatModel:
             )
         return self
 
-    def personalized(self, personal: Mapping[str, Tensor]) -> "FlatModel":
+    def personalized(self, personal: Mapping[str, Tensor]) -> FlatModel:
         """Return the model with the layers in one peer's personal state, if any."""
         return self
 
@@ -628,7 +628,7 @@ class FlatModel:
 
     def starting_from(
         self, start: Tensor | None, *, saw: Saw | None = None
-    ) -> "FlatModel":
+    ) -> FlatModel:
         """Return the same model with different initial parameters.
 
         Args:

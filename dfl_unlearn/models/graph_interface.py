@@ -92,11 +92,11 @@ class ModelOnGraph(ModelWithData):
         """Reject features that are too small for the default learning rate."""
 
     @abstractmethod
-    def pooled(self) -> "ModelOnGraph":
+    def pooled(self) -> ModelOnGraph:
         """Return the model for ``PeerData.pooled``, with the edges between peers."""
 
     @abstractmethod
-    def divided(self, owner: Index) -> tuple[PeerData, "ModelOnGraph"]:
+    def divided(self, owner: Index) -> tuple[PeerData, ModelOnGraph]:
         """Return the data and the model for other owners of the same graph's nodes."""
 
     @abstractmethod
@@ -104,9 +104,9 @@ class ModelOnGraph(ModelWithData):
         """Return the SHA-256 of the graph."""
 
     @abstractmethod
-    def without(self, request: ForgetRequest) -> "ModelOnGraph":
+    def without(self, request: ForgetRequest) -> ModelOnGraph:
         """Return the model on the graph after a request."""
 
     @abstractmethod
-    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "ModelOnGraph":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> ModelOnGraph:
         """Return the model without what requests name, which may be gone already."""

@@ -60,11 +60,11 @@ class ModelWithData(FlatModel, ABC):
         """Return the SHA-256 of all that training and testing read from the records."""
 
     @abstractmethod
-    def without_forgotten(self, data: PeerData) -> "ModelWithData":
+    def without_forgotten(self, data: PeerData) -> ModelWithData:
         """Return the model with the contents of the forgotten samples cleared."""
 
     @abstractmethod
-    def restored(self, rows: Index, layout: Layout) -> "ModelWithData":
+    def restored(self, rows: Index, layout: Layout) -> ModelWithData:
         """Return the model whose record k is ``rows[k]``, or cleared if that is -1."""
 
     def layout(self) -> Layout:
@@ -75,7 +75,7 @@ class ModelWithData(FlatModel, ABC):
         """Return the index of the record with each checksum, or -1."""
         return find(checksums, self.record_checksums())
 
-    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "ModelWithData":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> ModelWithData:
         """Return the model without what requests name, which may be gone already."""
         return self
 

@@ -82,7 +82,7 @@ class FlowMatching(nn.Module):
             return losses(*_times_and_noise(images, torch.default_generator))
         noises = _seeded_noise((len(SCORING_TIMES), *self.shape), 0).to(images)
         times = [images.new_full(labels.shape, time) for time in SCORING_TIMES]
-        return torch.stack(list(map(losses, times, noises))).mean(0)
+        return torch.stack(list(map(losses, times, noises, strict=True))).mean(0)
 
 
 class ImageGenerator(FlatModel):

@@ -27,7 +27,7 @@ _BATCH, _RATE, _INPUT_NOISE = 128, 3e-3, 0.2
 _PER_CLASS, _ACCEPTED = 600, 0.99
 _FORGET_IMAGES, _RETAIN_IMAGES = 200, 600
 
-_JUDGES: WeakKeyDictionary[PeerData, "Judge"] = WeakKeyDictionary()
+_JUDGES: WeakKeyDictionary[PeerData, Judge] = WeakKeyDictionary()
 
 
 class Judge:
@@ -48,7 +48,7 @@ class Judge:
         self._params = self._trained_params()
 
     @staticmethod
-    def of(model: ImageGenerator, data: PeerData) -> "Judge":
+    def of(model: ImageGenerator, data: PeerData) -> Judge:
         """Return the judge of these data, which is kept in memory while they are."""
         if data not in _JUDGES or _JUDGES[data].model is not model:
             _JUDGES[data] = Judge(model, data)

@@ -5,7 +5,6 @@ Tracing handles a custom ``forward`` as well as a sequence of layers. A single c
 access to a tensor's values, so the trace cannot depend on the data.
 """
 
-import inspect
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -19,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode, handle_torch_function
 
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.models.as_model import adds_channel
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
@@ -244,7 +244,7 @@ class _CallTracer(TorchFunctionMode):
             raise UnsupportedOperation("across samples")
         write = getattr(self.calls, name)
         try:
-            inspect.signature(write).bind(*given, **named)
+            signature(write).bind(*given, **named)
         except TypeError as error:
             raise UnsupportedOperation("with unusual arguments") from error
         self.calls.shape = tuple(result.shape[1:])

@@ -141,7 +141,7 @@ class _PublicData:
     labels: Tensor
 
     @classmethod
-    def of(cls, given: Any) -> "_PublicData":
+    def of(cls, given: Any) -> _PublicData:
         """Validate a pair of arrays, or an object with inputs and labels."""
         try:
             pair = (given.inputs, given.labels) if hasattr(given, "inputs") else given
@@ -168,7 +168,7 @@ class _PublicData:
         return cls(x.cpu(), (y if y.is_floating_point() else y.long()).cpu())
 
     @property
-    def store(self) -> "_PublicData":
+    def store(self) -> _PublicData:
         return self
 
     @property

@@ -87,7 +87,7 @@ class LinearizationPoint:
         self.products = layerwise_jvp if known else forward_mode_jvp
         self.norms = JacobianNorms(self.module, batched=known)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "LinearizationPoint":
+    def __deepcopy__(self, memo: dict[int, Any]) -> LinearizationPoint:
         """Return itself, so that the cached norms are shared."""
         return self
 

@@ -6,7 +6,7 @@ work in plain PyTorch, but not under ``vmap``.
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 import torch
@@ -19,13 +19,12 @@ from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_genera
 if TYPE_CHECKING:
     from dfl_unlearn.models.flat import FlatModel
 
-Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
 _ANNOUNCED: "WeakSet[object]" = WeakSet()
 
 
-def batched_or_looped(
+def batched_or_looped[Result](
     model: "FlatModel", batched: Callable[[], Result], looped: Callable[[], Result]
 ) -> Result:
     """Return ``batched()``, or ``looped()`` if that fails; a model says so once.

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from inspect import signature
 from typing import Any, Literal, cast, get_args
 
 import torch
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -88,7 +88,7 @@ _CASTS: tuple[_Cast, ...] = (
 )
 
 
-def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]":
+def resolve_loss(loss: KnownLoss | Loss) -> tuple[LossName, CustomLoss | None]:
     """Return the name of a loss, and a wrapper if it is ``custom``, else None.
 
     A function or torch module that equals a built-in loss with torch's defaults gets
@@ -184,7 +184,7 @@ class CustomLoss:
     one_at_a_time = False
     needs_pairs = False
     random = False
-    _reduced: "CustomLoss | None" = None
+    _reduced: CustomLoss | None = None
 
     def __init__(self, loss: Loss, *, as_given: bool = False) -> None:
         """Store the loss; a torch loss is also copied with its reduction disabled."""
@@ -238,7 +238,7 @@ class CustomLoss:
             terms[counted] = loss.weight.detach().to(terms)[labels[counted]]
         return terms
 
-    def unreduced(self) -> "CustomLoss":
+    def unreduced(self) -> CustomLoss:
         """Return a copy that trains by the mean of the unreduced losses."""
         loss = copy.copy(self)
         loss.coupling = ""
@@ -307,11 +307,11 @@ class CustomLoss:
             return outputs.new_zeros(0)
         if self.random:  # one generator for the loop, so that samples draw differently
             with dropout_enabled(_generator_of_draws()):
-                return torch.stack(list(map(alone, outputs, labels)))
+                return torch.stack(list(map(alone, outputs, labels, strict=True)))
         try:
             losses: Tensor = torch.func.vmap(alone)(outputs, labels)
-        except (RuntimeError, TypeError, ValueError):  # the loop repeats a real error
-            return torch.stack(list(map(alone, outputs, labels)))
+        except RuntimeError, TypeError, ValueError:  # the loop repeats a real error
+            return torch.stack(list(map(alone, outputs, labels, strict=True)))
         return losses
 
     def _call_with_dtype_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:

@@ -1,12 +1,12 @@
 """Functions and classes that build a user's module, once for each seed."""
 
-import inspect
 from collections.abc import Callable
 from typing import TypeGuard
 
 from torch import nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import InvalidTypeError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
@@ -31,7 +31,7 @@ def built_with_seed(
     if isinstance(model, nn.Module | FlatModel | str) or not callable(model):
         return model
     try:
-        inspect.signature(model).bind()
+        signature(model).bind()
     except TypeError:
         raise InvalidTypeError(
             "model: must build a module without arguments, got "

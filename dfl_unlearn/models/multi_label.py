@@ -70,7 +70,7 @@ def _output_meaning(model: FlatModel, inputs: Tensor) -> Meaning:
     zeros = torch.zeros(1, model.label_columns)
     try:
         at, below = (model.module_losses(zeros + z, zeros.long()) for z in (0, -1))
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         return "number"
     return "logit" if below < at else "number"
 

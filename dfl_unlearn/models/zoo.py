@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from functools import wraps
-from inspect import signature
 from itertools import pairwise
 from math import isqrt, prod
 from typing import Any, cast
@@ -11,12 +10,13 @@ from torch import nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import PARAMETERS, check_limit
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
 from dfl_unlearn.models.sequential.convnet_recognition import AsImage
 from dfl_unlearn.models.sequential.smooth_relu import smelu_or_relu
-from dfl_unlearn.registry import E, Registry, is_ours
+from dfl_unlearn.registry import Registry, is_ours
 
 
 class _ModelRegistry(Registry[FlatModel]):
@@ -29,7 +29,7 @@ class _ModelRegistry(Registry[FlatModel]):
         (650, True)
     """
 
-    def register(self, name: str) -> Callable[[E], E]:
+    def register[E: Callable[..., Any]](self, name: str) -> Callable[[E], E]:
         """Return a decorator that registers a factory and sets ``recipe``."""
 
         def file(make: E) -> E:

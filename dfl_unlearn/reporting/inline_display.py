@@ -3,18 +3,12 @@
 import base64
 import html
 import re
-from pathlib import Path, PosixPath, WindowsPath
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    _ConcretePath = Path
-else:  # Python 3.11 cannot subclass Path itself
-    _ConcretePath = WindowsPath if isinstance(Path(), WindowsPath) else PosixPath
+from pathlib import Path
 
 _EVIDENCE = re.compile(r'<details class="evidence">.*?</details>', re.DOTALL)
 
 
-class DisplayedPath(_ConcretePath):
+class DisplayedPath(Path):
     """The path of a written file; a notebook embeds the file."""
 
     def __repr__(self) -> str:

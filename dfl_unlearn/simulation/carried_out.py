@@ -40,7 +40,7 @@ class RequestSummary:
         cost: Mapping[str, Any],
         preparation: Mapping[str, Any] | None,
         recovery: Mapping[str, Any] | None,
-    ) -> "RequestSummary":
+    ) -> RequestSummary:
         """Summarize these fields of an outcome, given in their stored form."""
         costs = [cost]
         if preparation and not is_closed_form(config, 0):  # there it is the training

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,8 +14,8 @@ from dfl_unlearn._core.roster import Roster
 from dfl_unlearn.errors import InvalidArgumentError, NumericalError, UnknownPeerError
 from dfl_unlearn.models.flat import FlatModel
 
-StateDict: TypeAlias = Mapping[str, Tensor]
-States: TypeAlias = (
+type StateDict = Mapping[str, Tensor]
+type States = (
     Mapping[Any, StateDict | Tensor] | Sequence[StateDict] | Tensor | str | Path
 )
 

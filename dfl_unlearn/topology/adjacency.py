@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csgraph, csr_array
 
-_KNOWN: "WeakKeyDictionary[nx.Graph, csr_array]" = WeakKeyDictionary()
+_KNOWN: WeakKeyDictionary[nx.Graph, csr_array] = WeakKeyDictionary()
 
 
 def adjacency_matrix(graph: nx.Graph) -> csr_array:
@@ -39,7 +39,5 @@ def adjacency_matrix(graph: nx.Graph) -> csr_array:
 
 def hop_distances(matrix: csr_array, **options: Any) -> NDArray[np.float64]:
     """Return numbers of hops, or infinity; the options go to SciPy's ``dijkstra``."""
-    indices = matrix.indices.astype(np.int32), matrix.indptr.astype(np.int32)
-    narrow = csr_array((matrix.data, *indices), shape=matrix.shape)  # for SciPy 1.13
-    found: NDArray[np.float64] = csgraph.dijkstra(narrow, unweighted=True, **options)
+    found: NDArray[np.float64] = csgraph.dijkstra(matrix, unweighted=True, **options)
     return found

@@ -61,7 +61,7 @@ class TopologySchedule(Protocol):
     @property
     def stochastic(self) -> Stochastic: ...  # noqa: D102
 
-    def at(self, t: int) -> "Topology":
+    def at(self, t: int) -> Topology:
         """Return the topology of gossip round t."""
 
 
@@ -163,7 +163,7 @@ class Topology:
         merge_parallel: bool = False,
         largest_component: bool = False,
         **mixing_options: Any,
-    ) -> "Topology":
+    ) -> Topology:
         """Build a topology from a NetworkX graph or a matrix, and a mixing rule.
 
         The rule ``user`` reads ``W[i, j]`` from the arc j -> i, as in
@@ -231,7 +231,7 @@ class Topology:
         name: str,
         labels: tuple[str, ...],
         **mixing_options: Any,
-    ) -> "Topology":
+    ) -> Topology:
         """Build a topology from a simple graph with nodes ``0 .. N-1``.
 
         Args:
@@ -265,7 +265,7 @@ class Topology:
         )
 
     @classmethod
-    def single(cls) -> "Topology":
+    def single(cls) -> Topology:
         """Return the one-peer topology, W = [1], for centralized training."""
         return cls(
             graph=nx.empty_graph(1), weights=csr_array(np.ones((1, 1))), name="single"
@@ -314,7 +314,7 @@ class Topology:
             )
         return number
 
-    def of_members(self) -> "Topology":
+    def of_members(self) -> Topology:
         """Return the topology of the remaining peers, renumbered from 0."""
         if not self.left:
             return self
@@ -335,7 +335,7 @@ class Topology:
         """Whether an edge carries messages in one direction only."""
         return bool(self.graph.is_directed())
 
-    def at(self, t: int) -> "Topology":
+    def at(self, t: int) -> Topology:
         """Return the topology of gossip round ``t``, which is always this one."""
         return self
 
@@ -355,7 +355,7 @@ class Topology:
         """
         return graph_positions(self.graph)
 
-    def with_positions(self, positions: Positions) -> "Topology":
+    def with_positions(self, positions: Positions) -> Topology:
         """Return the same topology with the given peer positions for figures.
 
         Args:

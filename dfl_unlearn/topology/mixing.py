@@ -20,7 +20,7 @@ References:
 import math
 import sys
 from numbers import Real
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -44,7 +44,7 @@ from dfl_unlearn.topology.spectrum import (
 )
 
 Stochastic = Literal["doubly", "row", "column"]
-Matrix: TypeAlias = csr_array | NDArray[np.float64]
+type Matrix = csr_array | NDArray[np.float64]
 
 TOLERANCE = 1e-10
 SELF_WEIGHT = "self_weight"  # node attribute that keeps the weight of a self-loop
@@ -84,7 +84,7 @@ class Links(NamedTuple):
     n: int
 
     @classmethod
-    def of(cls, matrix: csr_array) -> "Links":
+    def of(cls, matrix: csr_array) -> Links:
         """Return the off-diagonal entries of a matrix with sorted indices."""
         n, col = matrix.shape[0], matrix.indices.astype(np.int64, copy=False)
         row = np.repeat(np.arange(n), np.diff(matrix.indptr))
@@ -420,7 +420,7 @@ def _degrees(links: Links) -> NDArray[np.int64]:
 
 
 def _largest_degree(links: Links) -> int:
-    return int(max(1, _degrees(links).max()))
+    return max(1, int(_degrees(links).max()))
 
 
 def _constant_weight_matrix(links: Links, weight: float) -> csr_array:

@@ -107,6 +107,6 @@ def _parse_point(value: Any) -> tuple[float, float] | None:
         value = value.get("x"), value.get("y")
     try:
         x, y, *depth = map(float, value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return (x, y) if len(depth) < 2 and math.isfinite(x) and math.isfinite(y) else None

@@ -128,7 +128,7 @@ class BatchLoss:
         arguments = params, direction, x, y, w, c
 
         def looped() -> dict[str, Tensor]:
-            each = list(map(self._autograd_derivatives, *arguments))
+            each = list(map(self._autograd_derivatives, *arguments, strict=True))
             return {key: torch.stack([one[key] for one in each]) for key in each[0]}
 
         batched = partial(vmap(self._autograd_derivatives), *arguments)

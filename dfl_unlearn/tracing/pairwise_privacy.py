@@ -175,7 +175,9 @@ def one_sample_request(run: TrainedRun, peer: int | str) -> ForgetRequest:
     labels = data.store.labels.numpy()
     if data.num_classes and labels.ndim == 1:
         counts = np.bincount(labels[data.keep])
-        own = own[np.argsort(counts[labels[data.rows(number)][own]], kind="stable")]
+        own_labels = labels[data.rows(number)][own]
+        frequencies = counts[own_labels]
+        own = own[np.argsort(frequencies, kind="stable")]
     return ForgetRequest.samples(number, [int(own[0])])
 
 

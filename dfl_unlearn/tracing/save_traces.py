@@ -83,5 +83,5 @@ def load_influence(run: TrainedRun, source: int) -> InfluenceTrace | None:
     )
 
 
-def _digest_bytes(run: TrainedRun) -> "np.ndarray[tuple[int], np.dtype[np.uint8]]":
+def _digest_bytes(run: TrainedRun) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
     return np.frombuffer(bytes.fromhex(run.digest), dtype=np.uint8).copy()

@@ -81,13 +81,13 @@ class QuickSample:
     @classmethod
     def before_unlearning(
         cls, run: TrainedRun, request: ResolvedRequest
-    ) -> "QuickSample":
+    ) -> QuickSample:
         """Return the sample of a request that has no outcome yet."""
         departed = uncovered_peers(run, request)
         members = np.setdiff1d(run.network_after(request).members, departed)
         return cls(run, request, members)
 
-    def on(self, data: PeerData) -> "QuickSample":
+    def on(self, data: PeerData) -> QuickSample:
         """Return the same sample of a table that is scaled with other statistics."""
         if data is self.run.data:
             return self

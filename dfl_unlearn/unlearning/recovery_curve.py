@@ -96,7 +96,7 @@ class RecoveryCurve:
         }
 
     @classmethod
-    def from_json(cls, known: Mapping[str, Any]) -> "RecoveryCurve":
+    def from_json(cls, known: Mapping[str, Any]) -> RecoveryCurve:
         """Return the curve that ``to_json`` described.
 
         Args:

@@ -12,7 +12,7 @@ from concurrent.futures import as_completed
 from dataclasses import asdict
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from settings import processes
 
@@ -22,12 +22,11 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 
 FORMAT = 1
 
-C = TypeVar("C")
 Row = dict[str, Any]
-Compute = Callable[[C], Iterable[Row]]
+type Compute[C] = Callable[[C], Iterable[Row]]
 
 
-def run_cases(
+def run_cases[C](
     cases: Sequence[C], compute: Compute[C], folder: Path, workers: int
 ) -> Iterator[tuple[C, list[Row]]]:
     """Yield every case with its rows, in order of completion.
@@ -53,7 +52,7 @@ def run_cases(
             yield waiting[future], future.result()
 
 
-def rows_of(case: C, compute: Compute[C], folder: Path) -> list[Row]:
+def rows_of[C](case: C, compute: Compute[C], folder: Path) -> list[Row]:
     """Return a case's cached rows, or compute and cache them."""
     path = folder / "cases" / f"{digest(case)}.json"
     if path.is_file():

@@ -130,7 +130,7 @@ def rows_of(case: Case) -> Iterator[dict[str, Any]]:
         for name, protocol in PROTOCOLS.items():
             try:
                 outcome = unlearn(run, request, protocol, reference=retrained.reference)
-            except (RefusedError, UnsupportedRequestError):
+            except RefusedError, UnsupportedRequestError:
                 yield {**named, "method": name, "status": "refused"}
             else:
                 yield {**named, "method": name, **measured(outcome, retrained)}

@@ -93,7 +93,7 @@ def views(name):
         view = EvaluationView.of(kind())
         try:
             metric(view.at(info_of(metric).worlds[0]))
-        except (MissingInputError, UnsupportedRequestError):
+        except MissingInputError, UnsupportedRequestError:
             continue
         break
     return [view.at(world) for world in info_of(metric).worlds]

@@ -51,7 +51,7 @@ def test_a_users_dataset_gets_the_options(monkeypatch):
     monkeypatch.setattr("dfl_unlearn.registry.ADDED_NAMES", set())
 
     @datasets.register("mine")
-    def mine(*, size: "int" = 40) -> Dataset:
+    def mine(*, size: int = 40) -> Dataset:
         return numbered(size)
 
     data = PeerData.load("mine", 2, dataset_options={"size": 20, "rows": 8})

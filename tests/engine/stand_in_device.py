@@ -172,7 +172,7 @@ class StandIn(TorchDispatchMode):
         self._tensors, self._pinned = Counter(), weakref.WeakSet()
 
     @contextmanager
-    def as_gpu(self, monkeypatch) -> Iterator["StandIn"]:
+    def as_gpu(self, monkeypatch) -> Iterator[StandIn]:
         """Let the package take this device for the machine's GPU in a block."""
         cuda = SimpleNamespace(
             is_available=lambda: True,
@@ -314,23 +314,7 @@ class _Torch:
 
 def _uses_tf32(convolves):
     cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
-    if not hasattr(cudnn, "conv"):
-        return (cudnn if convolves else matmul).allow_tf32
     return (cudnn.conv if convolves else matmul).fp32_precision == "tf32"
-
-
-@contextmanager
-def torch_before_2_9(monkeypatch):
-    """Hide the settings of TF32 that came with torch 2.9."""
-    cudnn = torch.backends.cudnn
-    with monkeypatch.context() as patch:
-        for owner in (type(cudnn), cudnn, cudnn.m):
-            for name in {"conv", "rnn"} & vars(owner).keys():
-                if isinstance(owner, type):
-                    patch.delattr(owner, name)
-                else:
-                    patch.delitem(vars(owner), name)
-        yield
 
 
 def _recurrent(layer, inputs, *more):

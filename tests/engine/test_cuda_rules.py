@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from stand_in_device import KIND, StandIn, torch_before_2_9
+from stand_in_device import KIND, StandIn
 from torch import nn
 
 from dfl_unlearn import (
@@ -71,20 +71,6 @@ def test_training_uses_deterministic_kernels_and_restores_torch(monkeypatch, dat
         model.loss(leaf, data.test).backward()
     assert "_adaptive_avg_pool2d_backward" in gpu.rounded
     assert settings() == before
-
-
-def test_tf32_is_disabled_before_torch_2_9(monkeypatch):
-    # The older settings would leave their traces in the newer ones.
-    precision = ["medium"]
-    monkeypatch.setattr(torch, "get_float32_matmul_precision", lambda: precision[-1])
-    monkeypatch.setattr(torch, "set_float32_matmul_precision", precision.append)
-    cudnn = torch.backends.cudnn
-    monkeypatch.setattr(type(cudnn), "allow_tf32", True)
-    monkeypatch.setitem(vars(cudnn), "allow_tf32", True)
-    with torch_before_2_9(monkeypatch), deterministic_device(GPU):
-        assert not hasattr(cudnn, "conv")
-        assert (precision[-1], cudnn.allow_tf32) == ("highest", False)
-    assert (precision[-1], cudnn.allow_tf32) == ("medium", True)
 
 
 class RecordedDropout(nn.Dropout):

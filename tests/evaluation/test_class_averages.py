@@ -27,7 +27,7 @@ def test_the_scores_are_those_of_scikit_learn(labels):
         predicted = chances.argmax(-1)
         scores = chances[..., 1] if data.num_classes == 2 else chances
         columns = y.view(60, -1).T, predicted.view(60, -1).T
-        recalls = list(map(balanced_accuracy_score, *columns))
+        recalls = list(map(balanced_accuracy_score, *columns, strict=True))
         expected = {
             "test-balanced-accuracy": sum(recalls) / len(recalls),
             "test-macro-f1": f1_score(y, predicted, average="macro"),

@@ -150,7 +150,7 @@ def attempt(
             signal.setitimer(signal.ITIMER_PROF, 0)
     except DflUnlearnError as error:
         found = _judged(error)
-    except (KeyboardInterrupt, GeneratorExit):
+    except KeyboardInterrupt, GeneratorExit:
         raise
     except BaseException as error:
         found = ("failure", *_described(error))

@@ -261,7 +261,7 @@ def edited(value: object, edits: list[list], *, indent: int | None = None) -> by
         try:
             parent = _at(holder, ["root", *path[:-1]]) if path else holder
             _apply(parent, path[-1] if path else "root", kind, text, raw)
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             continue  # an earlier edit took the place away
     found = json.dumps(holder.get("root"), indent=indent, ensure_ascii=False)
     for mark, text in raw.items():

@@ -86,7 +86,7 @@ def test_training_and_the_network_itself_do_not_disturb_each_other(kind):
     network = model.network(other)
     held = [p.clone() for p in network.parameters()]
     loss = gradient(row, batch.inputs, batch.labels, weights, found)
-    assert all(map(torch.equal, network.parameters(), held))
+    assert all(map(torch.equal, network.parameters(), held, strict=True))
     model.network(other + 1)
     assert loss == gradient(row, batch.inputs, batch.labels, weights, again)
     assert torch.equal(found, again)

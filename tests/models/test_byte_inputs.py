@@ -25,11 +25,10 @@ def test_bytes_and_their_floats_give_the_runs_predictions(dtype):
             torch.testing.assert_close(source.module(1)(inputs), right)
 
 
-@pytest.mark.filterwarnings(
-    "ignore:.*torch.jit:DeprecationWarning", "ignore:.*torch.jit:FutureWarning"
-)
-def test_the_module_can_be_saved_scripted_and_trained_again():
+@pytest.mark.long
+def test_the_module_can_be_saved_exported_and_trained_again():
     module = dfl.simulate("ring", DATA, "logistic", rounds=2).module(0)
     torch.save(module, io.BytesIO())
-    torch.testing.assert_close(torch.jit.script(module)(X), module(X))
+    exported = torch.export.export(module, (X,)).module()
+    torch.testing.assert_close(exported(X), module(X))
     assert dfl.simulate("ring", DATA, module, rounds=1).model.convex

@@ -108,8 +108,8 @@ def test_only_the_seed_decides_the_draws(source, place):
         return [losses, *(each.state.params for each in (run, *outcomes))]
 
     first = results(0)
-    assert all(map(torch.equal, first, results(0)))
-    assert not any(map(torch.equal, first, results(1)))
+    assert all(map(torch.equal, first, results(0), strict=True))
+    assert not any(map(torch.equal, first, results(1), strict=True))
 
 
 def test_a_random_loss_resumes_and_voids_only_the_bounds_on_steps(tmp_path):

@@ -125,4 +125,6 @@ def started(strategy, app, partitions, rounds, *, start=None, silent=()):
 
     grid = LocalGrid(len(partitions), answer)
     with grid.host_server():
-        return strategy.start(grid, ArrayRecord(start or [np.zeros(1)]), rounds)
+        arrays = ArrayRecord(start or [np.zeros(1)])
+        # Flower asks for a missing reply again and again, until the timeout.
+        return strategy.start(grid, arrays, rounds, timeout=0.5 if silent else 3600)

@@ -78,7 +78,7 @@ def worker_processes():
         try:
             if re.match(r"ray::Worker", "".join(process.cmdline()[:1])):
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.ZombieProcess):
+        except psutil.NoSuchProcess, psutil.ZombieProcess:
             continue
     return sorted(found, key=lambda p: (p.create_time(), p.pid))
 

@@ -28,7 +28,8 @@ MINUTES = ("0-1 1-2 2-3", "0-5 3-4 4-5") * 4
 
 
 def as_date(seconds):
-    return str(np.datetime64("2013-06-24T00:00:00") + seconds).replace("T", " ")
+    moment = np.datetime64("2013-06-24T00:00:00") + np.timedelta64(seconds, "s")
+    return str(moment).replace("T", " ")
 
 
 FORMS = {

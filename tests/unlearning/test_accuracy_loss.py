@@ -91,7 +91,9 @@ def regression(model="linear", shifts=(0,) * 5, config=None):
         x = torch.randn(size, 3, generator=draws)
         return x, x.sum(1) + shift + 0.3 * torch.randn(size, generator=draws)
 
-    data = PeerData.from_tensors([*map(samples, SIZES, shifts)], samples(300))
+    data = PeerData.from_tensors(
+        [*map(samples, SIZES, shifts, strict=True)], samples(300)
+    )
     return simulate("ring", data, model, config or SimulationConfig.plain(rounds=40))
 
 

@@ -223,7 +223,7 @@ def test_dropout_follows_the_seed_and_stops_in_evaluation(layer):
     first = two_visits()
     assert torch.get_rng_state().equal(state)
     torch.rand(1)
-    assert all(map(torch.equal, first, two_visits()))
+    assert all(map(torch.equal, first, two_visits(), strict=True))
     assert not first[0].equal(first[1])
 
 

@@ -190,7 +190,7 @@ def test_a_method_waits_out_lost_messages():
 def test_a_metric_gives_numbers_or_refuses(name):
     try:
         rows = dfl.evaluate(generator_outcome(), name).rows
-    except (MissingInputError, UnsupportedRequestError):
+    except MissingInputError, UnsupportedRequestError:
         assert name not in ("forget-drawn", "retain-frechet", "test-loss")
     else:
         assert rows

@@ -92,7 +92,7 @@ def _load(path: Path, where: str, name: str, most: int) -> dict[str, NDArray[Any
                     )
                     for x in members
                 }
-        except (InputTooLargeError, UnsafeFormatError):
+        except InputTooLargeError, UnsafeFormatError:
             raise
         except Exception as error:  # the three parsers have many kinds of exception
             reason = validate.strip_control_chars(str(error))[:200]

@@ -137,7 +137,7 @@ def hard_link_identical_file(
         same = _has_content(temporary, data)
         if same:
             temporary.chmod(0o400)
-    except (OSError, NotImplementedError):
+    except OSError, NotImplementedError:
         same = False
     with writing(path):
         if same:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -26,7 +26,7 @@ DTYPES = {  # in the order in which tensors are stored
     "BOOL": "bool",
 }
 
-TensorForm: TypeAlias = tuple[torch.dtype | str, tuple[int, ...]]
+type TensorForm = tuple[torch.dtype | str, tuple[int, ...]]
 """Expected dtype and shape of a stored tensor."""
 
 

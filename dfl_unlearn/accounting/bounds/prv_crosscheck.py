@@ -110,7 +110,7 @@ def _opacus_prv_epsilon(
         warnings.simplefilter("ignore")  # about Rényi orders that only size its grid
         try:
             found = float(accountant.get_epsilon(delta, eps_error=error))
-        except (ValueError, RuntimeError):  # raised when rounding error would dominate
+        except ValueError, RuntimeError:  # raised when rounding error would dominate
             return None
     return max(found, 0.0) if math.isfinite(found) else None
 

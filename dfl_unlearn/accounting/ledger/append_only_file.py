@@ -35,7 +35,7 @@ class Journal:
         self._torn = torn
 
     @classmethod
-    def create(cls, path: Path, content: bytes) -> "Journal":
+    def create(cls, path: Path, content: bytes) -> Journal:
         """Create a durable file with initial lines, readable by its owner only.
 
         ``path`` must not exist, not even as a symbolic link.

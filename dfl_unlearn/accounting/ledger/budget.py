@@ -56,7 +56,7 @@ class PrivacyBudget:
         object.__setattr__(self, "per_owner", dict(self.per_owner))
         object.__setattr__(self, "per_observer", dict(self.per_observer))
 
-    def with_accounts(self, rename: Callable[[str], str]) -> "PrivacyBudget":
+    def with_accounts(self, rename: Callable[[str], str]) -> PrivacyBudget:
         """Return the same limits under other ids of their owners and observers."""
         return replace(
             self,

@@ -154,7 +154,7 @@ class GaussianRelease:
     @classmethod
     def on_grid(
         cls, *, sensitivity: float, noise_multiplier: float, coordinates: int
-    ) -> "GaussianRelease":
+    ) -> GaussianRelease:
         """Return a secure release whose noise covers the rounding to its grid too.
 
         The grid is chosen for the noise that the sensitivity alone requires.

@@ -36,7 +36,6 @@ import math
 import os
 from collections.abc import Callable
 from fractions import Fraction
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -48,7 +47,7 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 
-RandomBytes: TypeAlias = Callable[[int], bytes]
+type RandomBytes = Callable[[int], bytes]
 """Returns the requested number of independent, uniform bytes."""
 
 STEPS_PER_STD = 2**10
@@ -284,7 +283,7 @@ def _bernoulli_exp(words: _RandomWords, gamma: _RationalArray) -> NDArray[np.boo
         drawn = words.take(len(live), _BITS)
         more = drawn < floors
         for at in np.flatnonzero(drawn == floors).tolist():
-            more[at] = _resolve_tie(words, gamma.exact(live[at]) / k)
+            more[at] = _resolve_tie(words, gamma.exact(int(live[at])) / k)
         won[live[~more]] = k % 2 == 1
         live = live[more]
         k += 1

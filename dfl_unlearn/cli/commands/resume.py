@@ -174,7 +174,8 @@ def resume(
         print_paragraph(training_result_lines(trained))
     print_info("")
     print_info(f"Result checksum (digest): {trained.digest}")
-    peer = quote(trained.topology.roster.label(trained.data.retained.nonzero()[0][0]))
+    first = int(trained.data.retained.nonzero()[0][0])
+    peer = quote(trained.topology.roster.label(first))
     print_info(
         f"Next: dfl-unlearn unlearn {strip_control_chars(run_name)} --peer {peer} "
         "--fraction 0.1"

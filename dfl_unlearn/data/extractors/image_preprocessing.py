@@ -56,7 +56,7 @@ class Preprocessing:
         told: Mapping[str, Any],
         options: FeatureOptions = _DEFAULTS,
         shape: Sequence[int] = _PHOTOGRAPH,
-    ) -> "Preprocessing":
+    ) -> Preprocessing:
         """Build from a transformers processor's settings, for inputs of ``shape``."""
         if options.own_processing is False:
             return cls._basic_steps(told)
@@ -77,12 +77,12 @@ class Preprocessing:
 
         try:
             basic = cls._basic_steps(told)
-        except (KeyError, TypeError):  # it has no size of the usual kinds
+        except KeyError, TypeError:  # it has no size of the usual kinds
             basic = cls()
         return basic._unless_unlike(processor, options, shape)
 
     @classmethod
-    def _basic_steps(cls, told: Mapping[str, Any]) -> "Preprocessing":
+    def _basic_steps(cls, told: Mapping[str, Any]) -> Preprocessing:
         size, crop = told["size"], told.get("do_center_crop") and told["crop_size"]
         resize = size.get("shortest_edge") or (size["height"], size["width"])
         crop = (crop["height"], crop["width"]) if crop else None
@@ -101,7 +101,7 @@ class Preprocessing:
     @classmethod
     def from_timm(
         cls, told: Mapping[str, Any], options: FeatureOptions, shape: Sequence[int]
-    ) -> "Preprocessing":
+    ) -> Preprocessing:
         """Build from the ``pretrained_cfg`` of a timm model, for stored ``shape``."""
         _, height, width = told["input_size"]
         share = told.get("crop_pct") or 0.875
@@ -134,7 +134,7 @@ class Preprocessing:
 
     def _unless_unlike(
         self, processor: Processor, options: FeatureOptions, shape: Sequence[int]
-    ) -> "Preprocessing":
+    ) -> Preprocessing:
         """Return these steps if they reproduce the processor, and otherwise that."""
         own = Preprocessing(processor=processor, bicubic=self.bicubic)
         if options.own_processing is None:
@@ -153,7 +153,7 @@ class Preprocessing:
             )
         return own
 
-    def with_overrides(self, options: FeatureOptions) -> "Preprocessing":
+    def with_overrides(self, options: FeatureOptions) -> Preprocessing:
         """Apply the user's overrides; with ``pixels``, no margin is cropped."""
         side = options.pixels
         sized = self if side is None else replace(self, resize=side, crop=(side, side))

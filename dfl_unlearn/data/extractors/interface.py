@@ -120,7 +120,7 @@ class FeatureOptions:
             )
 
     @classmethod
-    def of(cls, use: str, given: Mapping[str, Any]) -> "FeatureOptions":
+    def of(cls, use: str, given: Mapping[str, Any]) -> FeatureOptions:
         """Build options from keyword arguments, rejecting unknown names."""
         known = tuple(f.name for f in fields(cls) if f.name != "use")
         for name in given:

@@ -1,6 +1,5 @@
 """Extractors from transformers, sentence-transformers and timm model folders."""
 
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
@@ -12,6 +11,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.data.extractors.cache import feature_cache_key
 from dfl_unlearn.data.extractors.hub_model_lookup import (
     hash_files,
@@ -101,7 +101,7 @@ def with_preprocessing(
     device, prepare = options.torch_device(), own.with_overrides(options)
     module = getattr(module, "vision_model", module).eval().to(device, torch.float32)
     any_size = "interpolate_pos_encoding"
-    takes = inspect.signature(module.forward).parameters
+    takes = signature(module.forward).parameters
     more = {any_size: True} if any_size in takes else {}
     return lambda rows: pool_features(module(prepare(rows.to(device)), **more))
 

@@ -58,7 +58,7 @@ class SentenceModules:
     width: int | None = None
 
     @classmethod
-    def basic(cls, folder: Path) -> "SentenceModules":
+    def basic(cls, folder: Path) -> SentenceModules:
         """Return the single pooling of ``own_processing=False``; stored runs use it."""
         told = read_json(folder / "1_Pooling" / "config.json", {})
         asked = [key for key, value in told.items() if value is True]
@@ -69,7 +69,7 @@ class SentenceModules:
         return cls(pooling=("mean",))
 
     @classmethod
-    def read(cls, folder: Path) -> "SentenceModules":
+    def read(cls, folder: Path) -> SentenceModules:
         """Return the modules that a folder's files describe."""
         pooling, layers = read_json(folder / "1_Pooling" / "config.json", {}), []
         for place, entry in enumerate(read_json(folder / "modules.json", [])):
@@ -97,7 +97,7 @@ class SentenceModules:
             width=told.get("truncate_dim"),
         )
 
-    def only_scales(self, other: "SentenceModules") -> bool:
+    def only_scales(self, other: SentenceModules) -> bool:
         """Return whether this equals ``other`` but for a final normalization."""
         scales = all(kind == "Normalize" for kind, _ in self.layers)
         return scales and vars(self) | {"layers": other.layers} == vars(other)

@@ -242,7 +242,7 @@ def _convert_public_inputs(data: PeerData, public: Any) -> Tensor:
                 return rows
         elif not isinstance(public, str) and {type(x) for x in public} == {str}:
             return texts_to_padded_bytes(public)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         pass
     needed = (
         "a list of strings" if data.texts else f"an array of samples of shape {shape}"

@@ -90,7 +90,9 @@ def check_left_out_rows(
         numbers = (y and _are_numbers([x]) and _are_numbers(y) for x, y in cells)
         if line < last or row[: len(names)] != names:  # a title
             # If it is the header itself, then the row of ``names`` is data.
-            is_header = len(cells) == len(names) and any(map(str.__eq__, row, names))
+            is_header = len(cells) == len(names) and any(
+                map(str.__eq__, row, names, strict=False)
+            )
             may_be_data = any(recurring) or any(numbers) or is_header
             # Above a header, a row with gaps may be a summary.
             whole = len(cells) == len(names) > 1 and not _counts_columns(row)

@@ -203,19 +203,19 @@ def dataset_from_dataframes(
             for part, frame in zip(parts, frames.values(), strict=True)
         ]
         inputs, numbers = map(sides, zip(*parts, strict=True))
-        trained, tested = map(TensorBatch, numbers, labels)
+        trained, tested = map(TensorBatch, numbers, labels, strict=True)
         fitted = fit_statistics(
             replace(fitted, raw=(trained, tested)),
             "none" if guesses else statistics,
             bounded=feature_bound is not None,
         )
-        batches = list(map(fitted.applied, inputs, (trained, tested)))
+        batches = list(map(fitted.applied, inputs, (trained, tested), strict=True))
     else:
         texts = texts_to_padded_bytes(
             x for frame in frames.values() for x in frame[columns.text]
         )
         inputs = sides(texts.split([len(frame) for frame in frames.values()]))
-        batches = list(map(TensorBatch, inputs, labels))
+        batches = list(map(TensorBatch, inputs, labels, strict=True))
         cells = [category_checksums(x, [columns.text]) for x in frames.values()]
     checksums = [combined(*a, *b) for a, b in zip(cells, parts_of_rows, strict=True)]
     if columns.date is not None:
@@ -373,7 +373,7 @@ def _warn_about_peers_without_tests(
 ) -> None:
     if owner is None or names is None:
         return
-    lacking = [names[k] for k in np.setdiff1d(np.arange(len(names)), owner)]
+    lacking = [names[k] for k in np.setdiff1d(np.arange(len(names)), owner).tolist()]
     if 0 < len(lacking) < len(names):
         _LOG.warning(
             "peers %s have no test rows of their own, so their own scores are NaN",

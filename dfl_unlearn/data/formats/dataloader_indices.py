@@ -11,9 +11,7 @@ from dfl_unlearn.data.formats.dataset_items import ItemKeys, split_item
 from dfl_unlearn.errors import DataError
 
 
-def loader_indices(
-    place: str, loader: "torch_data.DataLoader[Any]"
-) -> list[int] | None:
+def loader_indices(place: str, loader: torch_data.DataLoader[Any]) -> list[int] | None:
     """Return the ascending indices that a loader yields, or None for all.
 
     Raises:
@@ -69,7 +67,9 @@ def samples_of_custom_loader(place: str, given: Any) -> int | None:
         return None
 
     def label_shape(item: Any) -> tuple[int, ...]:
-        return np.shape(split_item(place, item, ItemKeys.of(place, item, given))[1])
+        return tuple(
+            np.shape(split_item(place, item, ItemKeys.of(place, item, given))[1])
+        )
 
     single = label_shape(given[0])
     shapes = list(map(label_shape, islice(given, length + 2)))

@@ -46,7 +46,7 @@ class ItemKeys:
     by_name: bool = False
 
     @classmethod
-    def of(cls, place: str, item: Any, dataset: Any = None) -> "ItemKeys | None":
+    def of(cls, place: str, item: Any, dataset: Any = None) -> ItemKeys | None:
         """Choose the keys by their names; None if the item is not a dict.
 
         Raises:

@@ -198,9 +198,9 @@ def _build(
     if categories is not None:
         columns = replace(columns, categories=validated_categories(categories))
     keys = "classes", "_rules"
-    how = {key: options[key] for key in keys if key in options} | {"header": header}
+    how = {key: options[key] for key in keys if key in options}
     train, test = (
-        read_table(each, columns, decimal=decimal, test=k > 0, **how)
+        read_table(each, columns, decimal=decimal, test=k > 0, header=header, **how)
         if isinstance(each, str | Path)
         else each
         for k, each in enumerate((table, test))

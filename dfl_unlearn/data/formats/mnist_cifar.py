@@ -275,7 +275,7 @@ def _download_idx_files(name: str, loader: str, folder: Path) -> None:
                         mirror + file, str(folder), filename=file, md5=digest
                     )
                     break
-                except (OSError, RuntimeError):
+                except OSError, RuntimeError:
                     if mirror == published.mirrors[-1]:
                         raise
 

@@ -23,7 +23,7 @@ class CollatedItem:
     item: Any
 
     def padding_beside(
-        self, place: str, longer: "CollatedItem"
+        self, place: str, longer: CollatedItem
     ) -> Callable[[Tensor, torch.Size], Tensor]:
         """Return a function that pads inputs to a shape, as ``collate`` pads the item.
 
@@ -33,7 +33,7 @@ class CollatedItem:
         alone, other = self.collate([self.item]), longer.collate([longer.item])
         try:
             together = self.collate([self.item, longer.item])
-        except (RuntimeError, ValueError, TypeError):
+        except RuntimeError, ValueError, TypeError:
             together = alone[:0]
         for row in together.split(1) if len(together) else ():  # it may sort them
             for at_end in (True, False):
@@ -52,7 +52,9 @@ class CollatedItem:
 
 def fits_into(shape: torch.Size, larger: torch.Size) -> bool:
     """Return whether padding can turn one shape into another."""
-    return len(shape) == len(larger) and all(map(int.__le__, shape, larger))
+    return len(shape) == len(larger) and all(
+        map(int.__le__, shape, larger, strict=True)
+    )
 
 
 def padded_length_assumption(shape: torch.Size) -> Assumption:

@@ -407,7 +407,7 @@ class _ImageBuffer:
                     self._check_header(picture, where)
                     self.formats.add(str(picture.format))
                     pixels = np.asarray(picture, dtype=np.uint8)
-            except (DataError, InputTooLargeError):
+            except DataError, InputTooLargeError:
                 raise
             except UnidentifiedImageError as error:
                 raise DataError(

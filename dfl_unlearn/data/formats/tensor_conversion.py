@@ -109,7 +109,7 @@ class RawSamples:
     dataset: Any = None
     origin: NDArray[np.int64] | None = None
     pad: Callable[[Tensor, torch.Size], Tensor] | None = None
-    parts: Mapping[Name, "RawSamples"] = field(default_factory=dict)
+    parts: Mapping[Name, RawSamples] = field(default_factory=dict)
     main: str | None = None
     reducible: bool = False
     ambiguous: bool = False

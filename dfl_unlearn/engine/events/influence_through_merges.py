@@ -45,6 +45,6 @@ def mixing_weights_of_sources(
                 reached = is_source[peer] | marked[peer] | touched.any(axis=1)
                 touched[reached], marked[peer] = 1, reached & remembers
         carried = [rows[row] for row in program.carried]
-        held, touched = own.reshape(n, 2, -1, parts).swapaxes(0, 1)
-        found[t] = np.maximum(held.mean(axis=2), _TRACE) * touched.any(axis=2)
+        shares, marks = own.reshape(n, 2, -1, parts).swapaxes(0, 1)
+        found[t] = np.maximum(shares.mean(axis=2), _TRACE) * marks.any(axis=2)
     return found

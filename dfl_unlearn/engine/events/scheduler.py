@@ -288,7 +288,7 @@ class EventPlanner:
         if all(came):
             one, two = self.models[peer], self.models[other]
             self.blend(one, two, keep=0.5, take=0.5)
-            one.ages = list(map(max, one.ages, two.ages))
+            one.ages = list(map(max, one.ages, two.ages, strict=True))
             self.copy(one, two)
         else:
             self._counts["dropped"] += sum(came)
@@ -369,7 +369,9 @@ class EventPlanner:
                 total += weight
                 take = weight / total
                 self.blend(own, self.models[other], keep=1 - take, take=take)
-                own.ages = list(map(max, own.ages, self.models[other].ages))
+                own.ages = list(
+                    map(max, own.ages, self.models[other].ages, strict=True)
+                )
 
 
 def plan_rounds(

@@ -54,7 +54,7 @@ class Arcs:
     back: Index
 
     @classmethod
-    def of(cls, topology: Topology) -> "Arcs":
+    def of(cls, topology: Topology) -> Arcs:
         """Extract the arcs of a topology."""
         w, n = topology.weights, topology.n
         # Adding the identity creates diagonal entries and leaves the others intact.

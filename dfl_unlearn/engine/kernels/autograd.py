@@ -236,7 +236,9 @@ class BatchedKernel(StoreKernel):
 
         def looped() -> tuple[Tensor, Tensor]:
             gradients = torch.empty_like(params)
-            losses = list(map(self._of_one_peer, params, x, y, weights, gradients))
+            losses = list(
+                map(self._of_one_peer, params, x, y, weights, gradients, strict=True)
+            )
             return gradients, torch.stack(losses)
 
         return batched_or_looped(self._model, batched, looped)

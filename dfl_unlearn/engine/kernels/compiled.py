@@ -116,7 +116,7 @@ class AdamOptions(NamedTuple):
     eps: float = 1e-8
 
     @classmethod
-    def of(cls, local: LocalSteps) -> "AdamOptions | None":
+    def of(cls, local: LocalSteps) -> AdamOptions | None:
         """Extract the arguments; None for other optimizers or unsupported options."""
         options = local.optimizer_options
         if local.optimizer not in ("adam", "adamw") or set(options) - {"betas", "eps"}:
@@ -315,7 +315,7 @@ class CompiledKernel(StoreKernel):
             at += 8 * batch.index.size
         self._train(rule, peers, taken)
 
-    def _train(self, rule: _Rule, peers: _Peers, taken: "ctypes.Array[_Batch]") -> None:
+    def _train(self, rule: _Rule, peers: _Peers, taken: ctypes.Array[_Batch]) -> None:
         """Call ``train`` of ``c/steps.c``, dividing the peers among the threads."""
         threads = min(len(self._work), taken[0].peers)
 
@@ -372,7 +372,7 @@ def compiled_outputs(program: LayerProgram, params: Tensor, features: Tensor) ->
 class _Workspace(NamedTuple):
     """One thread's ``Work`` struct, and the memory that it points to."""
 
-    layers: "ctypes.Array[ctypes.c_char]"
+    layers: ctypes.Array[ctypes.c_char]
     memory: NDArray[np.uint8]
 
 

@@ -200,7 +200,7 @@ class SgdCoefficients(NamedTuple):
         rates: NDArray[np.float64],
         scale: NDArray[np.float64],
         like: Tensor,
-    ) -> "SgdCoefficients":
+    ) -> SgdCoefficients:
         """Return the coefficients for a chunk's steps.
 
         ``rates`` are the learning rates, 0 for a peer that takes no step. ``scale``
@@ -220,7 +220,7 @@ class SgdCoefficients(NamedTuple):
             momentum=momentum,
         )
 
-    def for_peer(self, i: int) -> "SgdCoefficients":
+    def for_peer(self, i: int) -> SgdCoefficients:
         """Return the coefficients of peer i, shape ``(1,)`` each."""
         return SgdCoefficients._make(
             None if column is None else column[i] for column in self

@@ -61,7 +61,7 @@ class PeerSubgraphs:
         self._cache: dict[tuple[int, ...], Subgraphs] = {}
 
     @classmethod
-    def of_present_nodes(cls, model: FlatModel, data: PeerData) -> "PeerSubgraphs":
+    def of_present_nodes(cls, model: FlatModel, data: PeerData) -> PeerSubgraphs:
         """Return the parts without deleted nodes, which the data may still retain."""
         assert isinstance(model, ModelOnGraph)
         inputs = data.store.inputs

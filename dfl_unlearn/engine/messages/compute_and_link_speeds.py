@@ -49,7 +49,7 @@ class NetworkClock:
         for name in ("speed_spread", "link_spread"):
             validate.number(**{name: getattr(self, name)}, at_least=0, at_most=5)
 
-    def pace(self, n: int, rng: RngTree) -> "PeerSpeeds":
+    def pace(self, n: int, rng: RngTree) -> PeerSpeeds:
         """Sample the speeds of all peers.
 
         Args:
@@ -86,7 +86,7 @@ class PeerSpeeds:
     access_s: Floats
     bytes_per_s: Floats
 
-    def transit_times(self, links: "CommunicationStep", nbytes: float) -> Floats:
+    def transit_times(self, links: CommunicationStep, nbytes: float) -> Floats:
         """Return the transit time of each message of one step, shape ``(M,)``.
 
         ``nbytes`` is the size of each message, including its header.

@@ -86,7 +86,8 @@ class Inbox:
         own = now.index_select(0, places)
         rows = now.index_select(0, to_device(senders.ravel(), now.device))
         for age in set(ages[ages > 0].tolist()):
-            rows[np.flatnonzero(ages == age)] = sent[age][senders[ages == age]]
+            late = to_device(np.flatnonzero(ages == age), now.device)
+            rows[late] = sent[age][senders[ages == age]]
         if self._shared is not None:
             own, rows = own[:, self._shared], rows[:, self._shared]
         heard = ReceivedMessages(

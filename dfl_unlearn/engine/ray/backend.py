@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -60,7 +60,6 @@ from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.errors import ResourceError, StaleStateError, StalledError
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _SENT_BYTES = 64 * 2**20  # maximum data in transit
 _COPY_EVERY = 25  # rounds between the driver's state copies with "auto"
@@ -236,7 +235,7 @@ class RayBackend:
 
     # --- start-up and recovery ---
 
-    def _with_retries(self, action: Callable[[], T]) -> T:
+    def _with_retries[T](self, action: Callable[[], T]) -> T:
         """Return the result of an action, restoring workers and retrying as needed."""
         while True:
             try:

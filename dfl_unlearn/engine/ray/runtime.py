@@ -51,7 +51,7 @@ from dfl_unlearn.errors import InsecureRayError, RayVersionError, ResourceError
 _log = logging.getLogger(__name__)
 
 OLDEST = (2, 52)
-_INSTALL = "pip install 'ray>=2.52,<2.62'"
+_INSTALL = "pip install 'ray>=2.56,<2.62'"
 _PATCHED = ("services.start_api_server", "utils.set_sigterm_handler", "ray_constants")
 
 # Read by Ray on import or start-up; see ``temporary_ray_env_vars`` for precedence.
@@ -497,5 +497,5 @@ def listening_sockets(process: psutil.Process) -> set[Socket]:
             for c in process.net_connections(kind="inet")
             if c.status == psutil.CONN_LISTEN
         }
-    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.NoSuchProcess, psutil.ZombieProcess:
         return set()

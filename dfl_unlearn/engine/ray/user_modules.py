@@ -47,7 +47,7 @@ def _user_path(name: str) -> Path | None:
         return None
     try:
         spec = find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
     if spec is None:
         return None

@@ -1,6 +1,5 @@
 """Names and arguments of the ``torch.optim`` optimizers that local steps support."""
 
-import inspect
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import Any
@@ -9,6 +8,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import InvalidArgumentError
 
 SLOT = "optimizer."
@@ -120,7 +120,7 @@ def optimizer_arguments(
     name: str, options: Mapping[str, Any], weight_decay: float
 ) -> dict[str, Any]:
     """Return the optimizer's constructor arguments other than the learning rate."""
-    taken = inspect.signature(torch_optimizers_by_name()[name]).parameters
+    taken = signature(torch_optimizers_by_name()[name]).parameters
     found = {
         key: tuple(value) if isinstance(value, list) else value
         for key, value in options.items()

@@ -63,7 +63,7 @@ class ChunkPlaces(NamedTuple):
     own: Index | slice
 
     @classmethod
-    def of(cls, chunk: Index, places: Index) -> "ChunkPlaces":
+    def of(cls, chunk: Index, places: Index) -> ChunkPlaces:
         """Locate a chunk, given the positions of the own rows among the held ones."""
         return cls(*(index_to_slice(rows) or rows for rows in (places[chunk], chunk)))
 
@@ -140,7 +140,7 @@ class ChunkExecutor:
         """Return the mask of all peers that train in round t."""
         return self.work.participants(t)
 
-    def without(self, idle: NDArray[np.bool_]) -> "ChunkExecutor":
+    def without(self, idle: NDArray[np.bool_]) -> ChunkExecutor:
         """Return this work, with no effect at the marked peers."""
         if not idle.any():
             return self

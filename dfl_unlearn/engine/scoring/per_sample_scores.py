@@ -157,7 +157,8 @@ def mean_scores(
             for scores in scoring.blocks(some, logits):
                 sums[-1] += scores.sum(dim=1)
                 progress.advance(scores.numel())
-    return torch.cat(sums).cpu().numpy() / len(rows)
+    total: NDArray[np.float64] = torch.cat(sums).cpu().numpy()
+    return total / len(rows)
 
 
 def remember_accuracy(

@@ -85,7 +85,7 @@ class AuditClaim:
         return self.epsilon if self.mu is None else self.mu
 
     @classmethod
-    def of(cls, certificate: Certificate) -> "AuditClaim":
+    def of(cls, certificate: Certificate) -> AuditClaim:
         """Return the guarantee of a certificate, or its nominal values if it has none.
 
         The exact Gaussian accountant derives epsilon and delta from mu, so they
@@ -176,7 +176,7 @@ class AuditResult:
     noise_flaws: tuple[str, ...] = ()
     shift_measured: float | None = None
     shift_slack: float = 0.0
-    negative_controls: tuple["AuditResult", ...] = ()
+    negative_controls: tuple[AuditResult, ...] = ()
     label: str = ""
     seeds: tuple[str, ...]
     versions: Mapping[str, str]
@@ -292,7 +292,7 @@ class AuditResult:
         return json.dumps({"format": 2, **self._to_dict()}, indent=2, allow_nan=False)
 
     @classmethod
-    def from_json(cls, text: str) -> "AuditResult":
+    def from_json(cls, text: str) -> AuditResult:
         """Parse the output of ``to_json``.
 
         An audit without a claim on mu keeps its verdict.
@@ -311,7 +311,7 @@ class AuditResult:
                 "copy"
             ) from error
 
-    def _comparison(self) -> "_Comparison":
+    def _comparison(self) -> _Comparison:
         if self.test == "many-run" and self.claim.gaussian:
             return _Comparison("μ", self.claim.limit, self.mu_lower, self.mu_ceiling)
         return _Comparison("ε", self.tested[0], self.epsilon_lower, self.ceiling)

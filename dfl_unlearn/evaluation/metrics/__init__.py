@@ -20,7 +20,7 @@ and as fast as the predictions.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeVar, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from torch import Tensor
 
@@ -37,7 +37,6 @@ SetName = Literal["test", "retain", "forget"]
 SETS: tuple[SetName, ...] = ("test", "retain", "forget")
 Direction = Literal["lower", "higher", "retrained"]
 
-M = TypeVar("M", bound=Callable[..., Tensor])
 
 metrics: Registry[Tensor] = Registry(
     "metrics", packages=("dfl_unlearn.evaluation.metrics",)
@@ -81,7 +80,7 @@ class MetricInfo:
             validate.one_of(WORLDS, worlds=world)
 
 
-def measures(
+def measures[M: Callable[..., Tensor]](
     *,
     unit: str = "fraction",
     set: SetName | Literal[""] = "",

@@ -78,5 +78,7 @@ def _by_peer(
     for peer in range(view.n):
         logits = view.logits(batch, peer).reshape(*labels.shape, -1)
         if np.isfinite(logits).all():
-            values[peer] = np.mean(list(map(score, labels.T, logits.swapaxes(0, 1))))
+            values[peer] = np.mean(
+                list(map(score, labels.T, logits.swapaxes(0, 1), strict=True))
+            )
     return torch.from_numpy(values)

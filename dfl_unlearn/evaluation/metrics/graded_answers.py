@@ -71,7 +71,9 @@ def retain_truth_ratio(view: EvaluationView) -> Tensor:
 def forget_quality(view: EvaluationView) -> Tensor:
     """P-value of a KS test between a peer's truth ratios and its retrained ones."""
     retrained = peer_truth_ratios(view.at("reference"), "forget")
-    values = map(tofu.forget_quality, peer_truth_ratios(view, "forget"), retrained)
+    values = map(
+        tofu.forget_quality, peer_truth_ratios(view, "forget"), retrained, strict=True
+    )
     return torch.tensor(list(values), dtype=torch.float64)
 
 

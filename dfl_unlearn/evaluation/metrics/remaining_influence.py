@@ -187,7 +187,7 @@ def _rounding_distances(view: EvaluationView) -> Tensor:
         if _all_distances(view)[1, _PARAMETERS].any():
             try:
                 distances = _between(view, with_other_rounding(view.outcome))
-            except (NumericalError, RefusedError, ReplayDivergedError):
+            except NumericalError, RefusedError, ReplayDivergedError:
                 distances.fill_(torch.nan)
         remembered[_REMEMBERED_FLOORS] = distances
     return remembered[_REMEMBERED_FLOORS]

@@ -184,12 +184,13 @@ def worst_index(
     is_known = ~np.isnan(values)
     if not is_known.any():
         return None
+    retrained = np.asarray(retrained, dtype=np.float64)
     is_paired = bool(np.isfinite(retrained)[is_known].all())
     direction = _ranking_direction(metric, over, unit, has_reference=is_paired)
     if metric in AGAINST_TWIN:  # 0 is best, and an overshoot is negative
         badness = np.abs(values)
     elif direction == "retrained":
-        badness = np.abs(values - np.asarray(retrained))
+        badness = np.abs(values - retrained)
     else:
         badness = -values if direction == "higher" else values
     return int(np.flatnonzero(is_known)[badness[is_known].argmax()])

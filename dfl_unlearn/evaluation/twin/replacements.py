@@ -26,7 +26,7 @@ class Replacements:
     keeps_labels: bool
 
     @classmethod
-    def draw(cls, run: TrainedRun, request: ResolvedRequest) -> "Replacements":
+    def draw(cls, run: TrainedRun, request: ResolvedRequest) -> Replacements:
         """Draw them independently and uniformly from the network's retain set.
 
         A class keeps its labels, so that the request selects the same positions.

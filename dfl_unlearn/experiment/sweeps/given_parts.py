@@ -6,12 +6,14 @@ attributes, hooks, and the bits of the weights that we draw.
 
 import dis
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
 from torch import Tensor, nn
 
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.embeddings import WAS_SPARSE
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
@@ -84,7 +86,7 @@ def our_attributes(kind: type) -> set[str]:
     """Return the attributes that our classes among the bases declare or assign."""
     names: set[str] = set()
     for base in filter(is_ours, kind.__mro__):
-        names.update(vars(base).get("__annotations__", ()))
+        names.update(get_annotations(base, format=Format.FORWARDREF))
         for name, member in vars(base).items():
             if isinstance(member, FunctionType):
                 steps = dis.get_instructions(inspect.unwrap(member))
@@ -117,7 +119,7 @@ def given_attributes(value: object) -> dict[str, Any]:
 def _arguments(value: object) -> dict[str, Any] | None:
     """Return an object's arguments that are no defaults; None if it lacks some."""
     arguments = {}
-    for name, parameter in inspect.signature(type(value)).parameters.items():
+    for name, parameter in signature(type(value)).parameters.items():
         stored = [key for key in (name, f"_{name}") if hasattr(value, key)]
         if not stored:
             return None

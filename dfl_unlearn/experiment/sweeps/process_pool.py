@@ -221,7 +221,7 @@ def _receive_result(worker: _Worker) -> CaseResult | None:
     case, seconds = worker.case, time.monotonic() - worker.began
     try:
         answer = json.loads(worker.pipe.recv_bytes())
-    except (EOFError, OSError):
+    except EOFError, OSError:
         worker.process.join()
         worker.dead = True
         code = worker.process.exitcode

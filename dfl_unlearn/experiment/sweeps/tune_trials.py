@@ -108,7 +108,7 @@ class TuningTrial:
         limits = cost_limits(max_cost)
         return max((self.costs[k] / limits[k] for k in limits), default=self.cost)
 
-    def beats(self, other: "TuningTrial") -> bool:
+    def beats(self, other: TuningTrial) -> bool:
         """Return whether it is clearly more accurate, and forgets about as well."""
         is_better = self.accuracy > other.accuracy + ACCURACY_MARGIN
         return is_better and self.left <= other.left + LEFT_MARGIN

@@ -2,16 +2,12 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidTypeError
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def suggesting_jobs(function: Callable[P, T]) -> Callable[P, T]:
+def suggesting_jobs[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Make a function reject the argument ``workers`` with the name to use."""
 
     @wraps(function)

@@ -27,7 +27,7 @@ class MembershipAttackResult:
     doubt: float
 
     @classmethod
-    def of(cls, members: Array, others: Array) -> "MembershipAttackResult":
+    def of(cls, members: Array, others: Array) -> MembershipAttackResult:
         """Return the result for scores that are higher for members."""
         value = float(auc(members, others))
         least = 0.5 / min(len(members), len(others))

@@ -95,7 +95,7 @@ class Measured:
     progress: float | None = None
     informative: bool = False
 
-    def judged(self, tau: float, limit: float) -> "Measured":
+    def judged(self, tau: float, limit: float) -> Measured:
         """Return the measure with its limit, progress and informativeness set."""
         progress = None
         if self.z_before >= tau:

@@ -14,7 +14,7 @@ from dfl_unlearn.data.source_records import Index
 from dfl_unlearn.graph.data import GraphData, sorted_edges
 from dfl_unlearn.graph.sparse_message_passing import SparseMatrix
 
-SELECTED: ContextVar["ComponentParts | None"] = ContextVar("parts", default=None)
+SELECTED: ContextVar[ComponentParts | None] = ContextVar("parts", default=None)
 """The parts that ``GraphNet`` computes in place of its graph."""
 
 

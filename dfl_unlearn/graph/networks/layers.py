@@ -239,7 +239,7 @@ class GraphNet(nn.Module):
             if self.operators:
                 chosen, matrix = self.operators[k]
                 if (parts := SELECTED.get()) is not None:
-                    chosen = chosen[parts.nodes]
+                    chosen = chosen[torch.from_numpy(parts.nodes)]
                 out = torch.where(chosen[:, None], out @ matrix.to(out), out)
             outputs.append(out if edit is None else edit(k, out))
         return outputs

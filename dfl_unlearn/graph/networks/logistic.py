@@ -80,7 +80,7 @@ class OneVsRestObjective:
         nodes: Mask,
         penalty: float,
         noise: Tensor,
-    ) -> "OneVsRestObjective":
+    ) -> OneVsRestObjective:
         """Return the objective over the nodes of a mask, shape ``(N,)``."""
         classes = np.arange(model.graph.num_classes)
         found = model.graph.y[nodes][:, None] == classes

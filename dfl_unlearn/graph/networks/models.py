@@ -297,7 +297,7 @@ class GraphModel(ModelOnGraph):
                 "learning_rate or an optimizer"
             )
 
-    def pooled(self) -> "GraphModel":
+    def pooled(self) -> GraphModel:
         """Return the GNN for ``PeerData.pooled``, with the edges between peers."""
         if not self.cut_ratio or self.uncut_edges is None:
             return self
@@ -305,7 +305,7 @@ class GraphModel(ModelOnGraph):
         model.cut_ratio = 0.0
         return model
 
-    def divided(self, owner: Index) -> tuple[PeerData, "GraphModel"]:
+    def divided(self, owner: Index) -> tuple[PeerData, GraphModel]:
         """Return the data and the GNN for other owners of the same graph's nodes."""
         edges = self.graph.edges if self.uncut_edges is None else self.uncut_edges
         is_cut = owner[edges[:, 0]] != owner[edges[:, 1]]
@@ -335,15 +335,15 @@ class GraphModel(ModelOnGraph):
             "removed": self.removed,
         }
 
-    def on(self, *graphs: GraphData) -> "GraphModel":
+    def on(self, *graphs: GraphData) -> GraphModel:
         """Return the same GNN on other graphs, for the same parameters."""
         return GraphModel(self.backbone, *graphs, l2=self.l2, operators=self.operators)
 
-    def operated(self, *operators: Operator) -> "GraphModel":
+    def operated(self, *operators: Operator) -> GraphModel:
         """Return the same GNN with these deletion operators, or with none."""
         return GraphModel(self.backbone, *self.graphs, l2=self.l2, operators=operators)
 
-    def without(self, request: ForgetRequest) -> "GraphModel":
+    def without(self, request: ForgetRequest) -> GraphModel:
         """Return the GNN on the graph without a request's nodes, edges or features."""
         if not request.about_graph:
             return self
@@ -383,7 +383,7 @@ class GraphModel(ModelOnGraph):
         """Return the SHA-256 of the features, edges, split and labels."""
         return graph_digest(self.graph)
 
-    def without_forgotten(self, data: PeerData) -> "GraphModel":
+    def without_forgotten(self, data: PeerData) -> GraphModel:
         """Return the GNN without forgotten labels, and nodes of forgotten peers."""
         graph = retained_graph(self.graph, data)
         return self if graph is self.graph else self._on_remaining(graph, self.removed)
@@ -392,7 +392,7 @@ class GraphModel(ModelOnGraph):
         """Return the split and the classes in use."""
         return graph_layout(self.graph)
 
-    def restored(self, rows: Index, layout: Layout) -> "GraphModel":
+    def restored(self, rows: Index, layout: Layout) -> GraphModel:
         """Return the GNN on the nodes ``rows``, with the layout's split and classes."""
         return self._on_remaining(restored_graph(self.graph, rows, layout), ())
 
@@ -400,7 +400,7 @@ class GraphModel(ModelOnGraph):
         """Return the data with the names of all nodes, since not all are samples."""
         return replace(data, node_names=self.graph.names)
 
-    def with_removed(self, requests: Sequence[ResolvedRequest]) -> "GraphModel":
+    def with_removed(self, requests: Sequence[ResolvedRequest]) -> GraphModel:
         """Return the GNN without what requests name, which may be gone already."""
         graph = self.graph
         for request in requests:
@@ -409,7 +409,7 @@ class GraphModel(ModelOnGraph):
 
     def _on_remaining(
         self, graph: GraphData, removed: tuple[ResolvedRequest, ...]
-    ) -> "GraphModel":
+    ) -> GraphModel:
         """Move to a graph, clearing the labels of its deleted nodes."""
         model = self.on(replace(graph, y=np.where(graph.alive, graph.y, 0)))
         model.start, model.condition = self.start, self.condition
@@ -417,7 +417,7 @@ class GraphModel(ModelOnGraph):
         model._constants, model.removed = self.lasting_condition, removed
         return model
 
-    def personalized(self, personal: Mapping[str, Tensor]) -> "GraphModel":
+    def personalized(self, personal: Mapping[str, Tensor]) -> GraphModel:
         """Return the GNN with the deletion operators that one peer keeps, if any."""
         layers = sum(name.startswith(f"{OPERATORS}nodes") for name in personal)
         operators = [
@@ -496,7 +496,7 @@ class GraphModel(ModelOnGraph):
 
     def first_products(
         self, params: Tensor, graph: GraphData, gate: Tensor
-    ) -> "FirstProducts":
+    ) -> FirstProducts:
         """Return the logits and the first layer's product with the features.
 
         ``gate`` is a factor per edge, shape ``(E,)``. The results are attached to their

@@ -67,7 +67,7 @@ class TextMethod(Protocol):
         """The optimization settings."""
         ...
 
-    def loss(self, step: "TextStep") -> Tensor | None:
+    def loss(self, step: TextStep) -> Tensor | None:
         """Return the loss to minimize, or None to stop before this step."""
         ...
 

@@ -7,7 +7,7 @@ may be affected, and those of stored runs that a study never makes are left out.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dfl_unlearn import __version__
 from dfl_unlearn._core.notes import Note
@@ -27,8 +27,6 @@ from dfl_unlearn.simulation.folder.manifest_entries import (
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING
-
-T = TypeVar("T", bound=Trial)
 
 CORRECTED = "corrected"
 """The start of the kinds of these notes."""
@@ -439,7 +437,9 @@ CORRECTIONS = (
 )
 
 
-def with_correction_notes(trial: T, folder: Path, record: Mapping[str, Any]) -> T:
+def with_correction_notes[T: Trial](
+    trial: T, folder: Path, record: Mapping[str, Any]
+) -> T:
     """Return a finished case's trial with a note for each correction that applies.
 
     ``folder`` is the case's, and ``record`` the trial's ``outcome.json``.

@@ -7,14 +7,12 @@ Each reading is tried, and the fingerprint decides.
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from dfl_unlearn.data.peer_data import PeerData, with_sorted_lists
 from dfl_unlearn.data.reading_rules import READERS
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.migrations.manifests import UNSTATED_READING
-
-T = TypeVar("T")
 
 _TABLE_OPTIONS: tuple[dict[str, Any], ...] = (
     {"header": "widest"},  # up to 0.6.0
@@ -23,7 +21,7 @@ _TABLE_OPTIONS: tuple[dict[str, Any], ...] = (
 )
 
 
-def with_matching_reading(
+def with_matching_reading[T](
     read: Callable[[PeerData], T],
     data: PeerData,
     model: object,

@@ -69,7 +69,7 @@ class LinearClosedForms:
     def outputs(self, x: Floats, vector: Floats) -> Floats:
         """Return the layer's outputs with a vector as parameters, ``(B, out)``."""
         weight = vector[self._weight].reshape(self._shape)
-        z = x.reshape(-1, self._shape[1]) @ weight.T
+        z: Floats = x.reshape(-1, self._shape[1]) @ weight.T
         if self._bias is not None:
             z += vector[self._bias]
         return z

@@ -69,7 +69,7 @@ class KroneckerBlock:
     @classmethod
     def of(
         cls, layer: MatrixLayer, a: Tensor, g: Tensor, *, l2: float, damping: float
-    ) -> "KroneckerBlock":
+    ) -> KroneckerBlock:
         """Damp and factorize a layer's factors A ``(a, a)`` and G ``(b, b)``."""
         root, pi = sqrt(l2 + damping), factored_damping_ratio(a, g)
         a = a + pi * root * torch.eye(len(a), dtype=torch.float64)
@@ -97,7 +97,7 @@ class KfacFisher:
     rows: int
 
     @classmethod
-    def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> "KfacFisher":
+    def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> KfacFisher:
         """Return the factors at ``theta`` ``(P,)``; ``damping`` is added to l2."""
         model, home = objective.model, theta.device
         theta = objective.placed(theta).double()

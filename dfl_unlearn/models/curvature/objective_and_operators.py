@@ -142,7 +142,7 @@ class Objective:
         chunk = x, labels_of[rows], weights
         return self._linear_gradient(self._closed_forms, theta.double(), [chunk])
 
-    def batch(self, generator: np.random.Generator, rows: int) -> "Objective":
+    def batch(self, generator: np.random.Generator, rows: int) -> Objective:
         """Return a random minibatch objective, an unbiased estimate of this one.
 
         ``rows`` samples are drawn with replacement, in proportion to their weights.
@@ -157,7 +157,7 @@ class Objective:
             weights=np.full(rows, total / rows),
         )
 
-    def hessian(self, theta: Tensor, *, damping: float = 0.0) -> "HessianOperator":
+    def hessian(self, theta: Tensor, *, damping: float = 0.0) -> HessianOperator:
         """Return the Hessian at theta plus ``damping`` times the identity."""
         return HessianOperator(objective=self, theta=theta.double(), damping=damping)
 
@@ -177,7 +177,7 @@ class Objective:
         return structure.layers[0]
 
     @cached_property
-    def _chunks(self) -> "list[tuple[Tensor, Tensor, Tensor]] | _Float64Chunks":
+    def _chunks(self) -> list[tuple[Tensor, Tensor, Tensor]] | _Float64Chunks:
         kept = np.flatnonzero(self.weights > 0)
         size = self.model.rows_at_a_time
         width = math.prod(self.inputs.shape[1:])
@@ -360,7 +360,7 @@ class DiagonalFisher:
         rng: RngTree,
         request: str,
         sparsify: float | None = None,
-    ) -> "DiagonalFisher":
+    ) -> DiagonalFisher:
         """Return the diagonal at ``theta`` ``(P,)``, with ``damping`` added.
 
         ``rng`` (purpose ``method``) and ``request`` key the draw of the labels.

@@ -163,7 +163,8 @@ class SubsampledHessian:
         """Multiply directions ``(k, D)`` by the mean of x x' under ``w_r tr S_r``."""
         shares = self._weights * (self._a - self._p**2).sum(0)
         weighted: Floats = self._outputs(directions) * (shares / shares.sum())
-        return weighted @ self._x
+        product: NDArray[np.floating] = weighted @ self._x
+        return product
 
     def preconditioner(
         self, basis: Floats, variance: float

@@ -4,12 +4,12 @@ import copy
 import re
 import warnings
 from collections.abc import Iterator
-from inspect import signature
 from typing import Any
 
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import UnsupportedModelError
 
 # With ``init_weights=True``, the layers of these kinds can reset themselves.

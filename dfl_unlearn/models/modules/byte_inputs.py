@@ -1,7 +1,6 @@
 """Hooks by which a trained module takes uint8 images, as its training did.
 
-They are plain functions with TorchScript's signature, so that the module can still be
-saved and scripted.
+They are plain functions, so that the module can still be saved and exported.
 """
 
 import torch

@@ -266,7 +266,7 @@ class ModelDryRun:
 
         try:
             return rise(0) == 0 and rise(1) < 0 < rise(-1)
-        except (DflUnlearnError, RuntimeError, ValueError, IndexError):
+        except DflUnlearnError, RuntimeError, ValueError, IndexError:
             return False
 
     def _outputs_are_probabilities(self, params: Tensor) -> bool:
@@ -295,7 +295,7 @@ class ModelDryRun:
             at, after = (
                 float(self.model.module_losses(z, label)[0]) for z in (edge, beyond)
             )
-        except (DflUnlearnError, RuntimeError, ValueError, IndexError):
+        except DflUnlearnError, RuntimeError, ValueError, IndexError:
             return False
         return 0 <= after < at
 

@@ -62,7 +62,9 @@ def probe_loss(
         return loss(outputs, labels).mean()
 
     def unreduced_alone(outputs: Tensor, labels: Tensor) -> Tensor:
-        return torch.cat(list(map(loss, outputs.split(1), labels.split(1)))).mean()
+        return torch.cat(
+            list(map(loss, outputs.split(1), labels.split(1), strict=True))
+        ).mean()
 
     def squeezed(outputs: Tensor, labels: Tensor) -> Tensor:
         return loss.of_batch(outputs[:, 0], labels)

@@ -27,7 +27,7 @@ SELECTED = "_selected_logits"
 
 _log = logging.getLogger(__name__)
 _TASK: ContextVar[tuple[object, int] | None] = ContextVar("task", default=None)
-_ANNOUNCED: "WeakSet[object]" = WeakSet()
+_ANNOUNCED: WeakSet[object] = WeakSet()
 
 
 @dataclass(frozen=True, kw_only=True)

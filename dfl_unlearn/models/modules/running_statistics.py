@@ -28,7 +28,7 @@ class RunningStatistics:
     segments: Mapping[str, Segment] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, module: nn.Module, offset: int) -> "RunningStatistics":
+    def of(cls, module: nn.Module, offset: int) -> RunningStatistics:
         """Place a module's running statistics one after the other, from ``offset``."""
         segments = {}
         for name, buffer in module.named_buffers():

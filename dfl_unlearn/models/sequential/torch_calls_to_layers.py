@@ -175,7 +175,9 @@ class LayerRecorder:
         self, x: SymbolicTensor, output_size: Any
     ) -> SymbolicTensor:
         """Take the means of equal windows."""
-        window, left = zip(*map(divmod, x.shape[-2:], self.shape[-2:]), strict=True)
+        window, left = zip(
+            *map(divmod, x.shape[-2:], self.shape[-2:], strict=True), strict=True
+        )
         _require(not any(left), "with unequal windows")
         return self._pool(LayerKind.MEAN_POOL, x, window)
 

@@ -80,7 +80,7 @@ class CourseOfInfluence:
     notes: tuple[str, ...]
 
     @classmethod
-    def of(cls, view: ResultsView) -> "CourseOfInfluence":
+    def of(cls, view: ResultsView) -> CourseOfInfluence:
         """Measure the course for a view's outcomes."""
         if not view.outcomes:
             raise MissingInputError(
@@ -179,7 +179,7 @@ class CourseOfInfluence:
 
 def _of_present(
     distances: Floats, rounds: Integers, members: Integers, joined: Mapping[int, int]
-) -> "np.ma.MaskedArray[Any, Any]":
+) -> np.ma.MaskedArray[Any, Any]:
     """Return the members' distances, masked in the rounds before they joined."""
     present = presence(joined, rounds, distances.shape[1])
     return np.ma.array(distances, mask=~present)[:, members]

@@ -83,7 +83,7 @@ class SpentEpsilon:
     caveat: str
 
     @classmethod
-    def of(cls, name: str, run: TrainedRun) -> "SpentEpsilon":
+    def of(cls, name: str, run: TrainedRun) -> SpentEpsilon:
         """Account a run's rounds."""
         spaced = evenly_spaced_indices(run.state.round + 1, MOST_ROUNDS + 1)
         privacy = run.privacy

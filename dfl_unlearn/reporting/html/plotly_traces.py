@@ -43,7 +43,7 @@ def axis(
     known = np.asarray(values, dtype=np.float64)
     known = known[np.isfinite(known) & ((known > 0) | (not log))]
     ends = np.array([known.min(), known.max()] if known.size else [0.1, 1.0])
-    least, greatest = np.log10(ends) if log else ends
+    least, greatest = map(float, np.log10(ends) if log else ends)
     room = margin * (greatest - least)
     if math.isclose(least, greatest, rel_tol=1e-6):
         room = 1 if log or unit == "integer" else 0.02 * abs(least) or 0.01

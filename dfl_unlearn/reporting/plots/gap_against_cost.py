@@ -114,7 +114,8 @@ def _draw_panel(
         )
     keys = []
     for name, claim, points in panel.points():
-        look = method_marker(styles[name], claim) | {"ls": "", "clip_on": False}
+        look = method_marker(styles[name], claim)
+        look.update(ls="", clip_on=False)
         label = escape_without_truncating(points.name)
         keys += axes.plot(points.x, points.y, zorder=3, label=label, **look)
     if math.isfinite(panel.untouched):

@@ -119,7 +119,7 @@ class _DistanceAxis:
     has_zero: bool
 
     @classmethod
-    def of(cls, course: CourseOfInfluence) -> "_DistanceAxis":
+    def of(cls, course: CourseOfInfluence) -> _DistanceAxis:
         means = np.concatenate([branch.mean for branch in course.branches])
         high = 1.3 * max(branch.extremes[1].max() for branch in course.branches) or 1.0
         low = min(means[means > 0].min(initial=high) / 2, high / 10**_LEAST_DECADES)

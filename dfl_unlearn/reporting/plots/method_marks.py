@@ -65,7 +65,7 @@ def method_marker(
     outline = _outline(style.symbol, style.angle)
     return {
         "marker": outline,
-        "markersize": size * float(np.abs(outline.vertices).max()),
+        "markersize": size * float(np.abs(np.asarray(outline.vertices)).max()),
         "markeredgewidth": 0.9,
         "markeredgecolor": style.colour,
         "markerfacecolor": _fill(style.colour, claim),

@@ -51,7 +51,7 @@ def pairwise_epsilon_by_hops(view: ResultsView, figure: Figure) -> None:
     right.set_ylim(0, 1.1 * np.nan_to_num(shares[others]).max(initial=0) or 1)
     percent_axis(right)
     for axes in (left, right):
-        axes.set_xlim(0.5, max(hops.max(), 2) + 0.5)
+        axes.set_xlim(0.5, max(float(hops.max()), 2) + 0.5)
         number_axis(axes, "x", "integer")
         axes.set_xlabel(hops_from(view.topology.labels, source))
         axes.grid(axis="y")

@@ -129,7 +129,11 @@ def _draw_panel(axes: Axes, panel: RecoveryPanel) -> list[Line2D]:
         look["label"] = escape_without_truncating(
             label_with_guarantee(line.method, line.claim)
         )
-        x, y, spread = line.rounds, line.mean, np.nan_to_num(line.spread)
+        x, y, spread = (
+            line.rounds.astype(np.float64),
+            line.mean,
+            np.nan_to_num(line.spread),
+        )
         # Markers are staggered, so that curves that coincide remain visible.
         shift = (k + 0.5) / len(panel.lines)
         if flat := len(x) == 1:

@@ -65,8 +65,12 @@ _LABELS = {
 }
 _REFERENCE: dict[str, Any] = {"color": INK, "linestyle": (0, (4, 2)), "linewidth": 1}
 _MARK: dict[str, Any] = {"linestyle": "", "markeredgewidth": 1.1, "zorder": 5}
-_REFUSED = _MARK | {"marker": "x", "markersize": 6}
-_BEHIND = _MARK | {"marker": "o", "markersize": 8, "markerfacecolor": "none"}
+_REFUSED: dict[str, Any] = _MARK | {"marker": "x", "markersize": 6}
+_BEHIND: dict[str, Any] = _MARK | {
+    "marker": "o",
+    "markersize": 8,
+    "markerfacecolor": "none",
+}
 _MOST_MARKERS = 12
 
 
@@ -222,8 +226,10 @@ def _draw_metric(
             every = max(1, math.ceil(len(steps) / _MOST_MARKERS))
             axes.plot(steps, height_of(mean), markevery=(k % every, every), **look)
             if (spread > 0).any():
-                band = steps, *spread_ends(mean, spread, column.unit)
-                axes.fill_between(*band, color=look["color"], alpha=0.14, linewidth=0)
+                low, high = spread_ends(mean, spread, column.unit)
+                axes.fill_between(
+                    steps, low, high, color=look["color"], alpha=0.14, linewidth=0
+                )
         if metric not in (EPSILON, _RETAINED):
             number_axis(axes, "y", column.unit)
         if np.isnan(values).all():  # as after erasure; any scale would be made up

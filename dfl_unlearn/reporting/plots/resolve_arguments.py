@@ -1,6 +1,5 @@
 """Resolution of the arguments of ``plot`` to a view and a plot function."""
 
-import inspect
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +14,7 @@ from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.row_names import number_repeated_names
+from dfl_unlearn._core.signatures import signature
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.stream_results import STREAMS, StreamResults
 from dfl_unlearn.reporting.figure_data.requests import stream_curves
@@ -314,12 +314,12 @@ def _as_labelled_runs(source: Any) -> dict[str, TrainedRun] | None:
 def _check_options(
     entry: Callable[..., None], name: str, options: Mapping[str, Any]
 ) -> None:
-    signature = inspect.signature(entry)
+    declared = signature(entry)
     try:
-        signature.bind(None, None, **options)
+        declared.bind(None, None, **options)
     except TypeError as error:
         selections = _USES.get(name, _OTHERS_USE)
-        known = ", ".join([*list(signature.parameters)[2:], *selections, "ax, size"])
+        known = ", ".join([*list(declared.parameters)[2:], *selections, "ax, size"])
         raise InvalidArgumentError(
             f"{name}: {validate.strip_control_chars(str(error))}; it takes {known}, "
             "font, font_size and title"

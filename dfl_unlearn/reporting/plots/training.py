@@ -186,10 +186,8 @@ def consensus(view: ResultsView, figure: Figure) -> None:
     _mark_events(axes, view)
     keys = [axes.lines[0]]
     for label, (claim, point) in zip(view.labels, shown.after, strict=True):
-        mark = method_marker(view.styles[label], claim, 6) | {
-            "linestyle": "",
-            "zorder": 4,
-        }
+        mark = method_marker(view.styles[label], claim, 6)
+        mark.update(linestyle="", zorder=4)
         name = escape_without_truncating(point.name)
         axes.plot(point.x, point.y, label=name, clip_on=False, **mark)
         name = f"{name} ({claim})"

@@ -76,7 +76,7 @@ class Attempt:
     budget_left: float = math.inf
 
     @classmethod
-    def of(cls, outcome: Outcome, name: str) -> "Attempt":
+    def of(cls, outcome: Outcome, name: str) -> Attempt:
         """Return the attempt of an outcome in memory; see also ``read_attempts``."""
         before, after = outcome.run.privacy, outcome.privacy
         return cls(
@@ -95,7 +95,7 @@ class Attempt:
             refutation=outcome.refutation,
         )
 
-    def judged_by(self, scores: Mapping[str, float]) -> "Attempt":
+    def judged_by(self, scores: Mapping[str, float]) -> Attempt:
         """Return it with the ``refutation`` that its scores after unlearning give."""
         reason = refutation(self.certificate, scores)
         return replace(self, refutation=reason) if reason else self

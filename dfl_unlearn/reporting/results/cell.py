@@ -28,7 +28,7 @@ class Cell:
         return self.std if math.isfinite(self.std) else None
 
     @classmethod
-    def of(cls, values: Sequence[float], metric: str = "") -> "Cell":
+    def of(cls, values: Sequence[float], metric: str = "") -> Cell:
         """Return the cell of a metric's values; all tables and figures use this."""
         finite = [value for value in values if math.isfinite(value)]
         count, mean, std = len(finite), math.nan, math.nan

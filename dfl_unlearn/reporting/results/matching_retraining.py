@@ -34,7 +34,7 @@ class Interval(NamedTuple):
     radius: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> "Interval":
+    def of(cls, values: Sequence[float]) -> Interval:
         """Return the interval of independent values."""
         from scipy.special import stdtrit
 

@@ -164,7 +164,9 @@ def text_table(
     ranges = [_chance(section, chosen, reference) for _, section in sections]
     if chance := describe_chance(ranges):
         caption += f" An {chance}."
-        if any(map(_has_exact_outlier, (own for _, own in sections), ranges)):
+        if any(
+            map(_has_exact_outlier, (own for _, own in sections), ranges, strict=True)
+        ):
             caption += f" {NO_LEAKAGE}"
     ties = describe_ties(
         replicated=bool(over),

@@ -6,7 +6,7 @@ A protocol's trial describes the end of the stream, and holds a trial for each s
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -36,7 +36,6 @@ from dfl_unlearn.unlearning.summary.outcome_frame import FORGET_SIZE
 if TYPE_CHECKING:
     import pandas as pd
 
-T = TypeVar("T", bound=Trial)
 NO_PEERS = (
     "peers: must be False for a stream, got True; it keeps only the means over the "
     "peers. For each peer's scores after the last request, call "
@@ -44,7 +43,7 @@ NO_PEERS = (
 )
 
 
-def stream_trials(results: StreamResults, blank: T) -> Iterator[T]:
+def stream_trials[T: Trial](results: StreamResults, blank: T) -> Iterator[T]:
     """Yield each protocol's trial, with the other fields of ``blank``."""
     count, notes = len(results.sizes), results.notes
     blank = replace(blank, request_id="stream", named=results.named)

@@ -47,7 +47,7 @@ class ValueName(str):
     aliases: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, text: str, *aliases: object) -> "ValueName":
+    def of(cls, text: str, *aliases: object) -> ValueName:
         """Return a text with its aliases."""
         name = cls(text)
         name.aliases = tuple(map(str, aliases))

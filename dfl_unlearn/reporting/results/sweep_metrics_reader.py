@@ -47,7 +47,7 @@ KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
 """Columns that together identify a row uniquely."""
 
 _OPTIONAL = (NAME, INFLUENCE_MODE)
-_BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
+_BLOCK_BYTES = 2**20  # Arrow's parsing block; it refuses longer lines in any case
 
 
 @reusing_data()
@@ -131,10 +131,11 @@ def _metric_rows(place: Path) -> "pa.Table":
         bodies = [json.dumps(storable_row(row)).encode() for row in trained]
     if not bodies:
         return schema.empty_table()
-    block = max(_BLOCK_BYTES, 2 * max(map(len, bodies)))
+    if 2 * max(map(len, bodies)) > _BLOCK_BYTES:
+        return pa.Table.from_pylist([*map(json.loads, bodies)], schema)
     return read_json(
         pa.BufferReader(b"\n".join(bodies)),
-        ReadOptions(use_threads=False, block_size=block),
+        ReadOptions(use_threads=False, block_size=_BLOCK_BYTES),
         ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
     )
 

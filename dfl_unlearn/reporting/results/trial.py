@@ -52,8 +52,8 @@ class Measurement(NamedTuple):
 class StreamSteps(NamedTuple):
     """The steps of a stream and of its reference, and whether its capacity is open."""
 
-    steps: Sequence["Trial"]
-    reference: Sequence["Trial"]
+    steps: Sequence[Trial]
+    reference: Sequence[Trial]
     is_lower_bound: bool
     length: int  # the number of requests, served or not
 

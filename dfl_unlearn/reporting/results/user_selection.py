@@ -51,7 +51,8 @@ def _focused(view: ResultsView, **changes: Any) -> FocusedView:
     """Return a view with some changes, and with the results that it has cached."""
     names = (field.name for field in fields(FocusedView))
     kept = {name: getattr(view, name) for name in names if hasattr(view, name)}
-    new = FocusedView(**kept | {"network": view.topology} | changes)
+    kept["network"] = view.topology
+    new = FocusedView(**kept | changes)
     vars(new).update(vars(view) | vars(new))
     return new
 

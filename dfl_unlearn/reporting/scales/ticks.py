@@ -84,7 +84,8 @@ def spread_ends(
     A number of requests cannot pass ``requests``, the length of its stream.
     """
     mean = np.asarray(mean, dtype=np.float64)
-    ends = np.array([np.subtract(mean, spread), np.add(mean, spread)])
+    spread = np.asarray(spread, dtype=np.float64)
+    ends = np.array([mean - spread, mean + spread])
     if unit == "fraction":
         known = mean[np.isfinite(mean)]
         return ends.clip(*share_limits(known.min(initial=0), known.max(initial=1)))

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -65,7 +65,7 @@ _NAME = re.compile(r"round-(\d{6,})")
 _LEFTOVER = re.compile(r"round-\d{6,}\.tmp-.*")
 
 
-Written: TypeAlias = dict[str, tuple[torch.Tensor, str]]
+type Written = dict[str, tuple[torch.Tensor, str]]
 """Relative path of a snapshot of the training record -> the snapshot and its hash."""
 
 
@@ -297,7 +297,7 @@ def _hash_on_disk(folder: RunFolder, rel: str) -> str | None:
         return None
     try:
         return _hash(folder.read_tensors(rel)["params"])
-    except (StoreCorruptError, KeyError):
+    except StoreCorruptError, KeyError:
         return None
 
 

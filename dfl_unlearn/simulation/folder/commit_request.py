@@ -288,7 +288,7 @@ def stored_state_digest(folder: RunFolder, rel: str) -> str | None:
     """Return the digest of a stored state, or None if it cannot be read."""
     try:
         return state_digest(PeerState(params=folder.read_tensors(rel)["params"]))
-    except (InputFileError, CorruptStateError, KeyError):
+    except InputFileError, CorruptStateError, KeyError:
         return None
 
 

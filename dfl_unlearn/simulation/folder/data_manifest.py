@@ -30,7 +30,7 @@ from dfl_unlearn.data.float_labels import (
     to_classification,
     with_original_labels,
 )
-from dfl_unlearn.data.input_layout import Data, with_one_input
+from dfl_unlearn.data.input_layout import with_one_input
 from dfl_unlearn.data.joined_peers import FIRST, first_peers
 from dfl_unlearn.data.labels import erased_label
 from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
@@ -120,7 +120,7 @@ def mark_rescaled(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
     return replace(data, preprocessing=replace(table, rescaled=True))
 
 
-def with_stored_inputs(data: Data, known: Mapping[str, Any]) -> Data:
+def with_stored_inputs[Data: Any](data: Data, known: Mapping[str, Any]) -> Data:
     """Return the data with one input if the run has one, even if items have a mask."""
     if INPUTS in known or data.layout is None:
         return data

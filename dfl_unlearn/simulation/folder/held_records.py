@@ -101,7 +101,7 @@ def read_with_records(
     restored = _restored(manifest, layout, model)
     try:
         data, restored_model = read(given, restored)
-    except (DataMismatchError, StoreCorruptError):  # the indices or labels have moved
+    except DataMismatchError, StoreCorruptError:  # the indices or labels have moved
         pool = _pool(restored, given.name, manifest["data"][RETAINED]["num_classes"])
         data, restored_model = read(pool, restored)
     else:

@@ -118,7 +118,7 @@ class RunFolder:
         self._twin: Path | None = None
 
     @classmethod
-    def create(cls, root: str | Path | None, name: str) -> "RunFolder":
+    def create(cls, root: str | Path | None, name: str) -> RunFolder:
         """Create a new run folder; an existing one is never modified.
 
         ``root`` is the parent, by default ``runs_root()``. ``name`` must match

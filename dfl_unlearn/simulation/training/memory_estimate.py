@@ -77,7 +77,7 @@ class MemoryEstimate:
     held: int
     parts: tuple[MemoryComponent, ...]
     device: torch.device | None = None
-    beside: tuple["MemoryEstimate", ...] = ()
+    beside: tuple[MemoryEstimate, ...] = ()
 
     @property
     def bytes_to_allocate(self) -> int:

@@ -48,7 +48,7 @@ class TrainingSnapshot:
     faults: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, run: TrainedRun, config: SimulationConfig) -> "TrainingSnapshot":
+    def of(cls, run: TrainedRun, config: SimulationConfig) -> TrainingSnapshot:
         """Return the snapshot from which a finished run trains to ``config.rounds``.
 
         Its record is continued only if it covers all rounds, which is not the case
@@ -70,7 +70,7 @@ class TrainingSnapshot:
             faults={"faults": info["faults"]} if "faults" in info else {},
         )
 
-    def joined(self, state: PeerState) -> "TrainingSnapshot":
+    def joined(self, state: PeerState) -> TrainingSnapshot:
         """Return the snapshot with the state after a join, and without its record."""
         rows = tuple(
             (done, widened(loss, state.n), widened(scores, state.n), *rest)
@@ -107,7 +107,7 @@ class TrainingSnapshot:
         seconds: float,
         faults: Mapping[str, Any],
         states: Mapping[int, Tensor],
-    ) -> "TrainingSnapshot":
+    ) -> TrainingSnapshot:
         """Rebuild a snapshot from the result of ``arrays``.
 
         ``states`` holds the record's snapshots: round -> ``(N, P)``.

@@ -78,7 +78,7 @@ class TrainingIndex:
                     if note["format"] != FORMAT or note["digest"] is None:
                         continue
                     found = _UnlockedRunFolder(cases / place.stem), str(note["digest"])
-                except (OSError, ValueError, KeyError, TypeError, DflUnlearnError):
+                except OSError, ValueError, KeyError, TypeError, DflUnlearnError:
                     continue
                 yield found
 

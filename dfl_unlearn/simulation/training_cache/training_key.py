@@ -73,7 +73,7 @@ def training_key(
         return None
     try:
         manifest = initial_manifest("", topology, data, model, config)
-    except (InvalidArgumentError, UnknownNameError):
+    except InvalidArgumentError, UnknownNameError:
         return None
     named = with_auto_kernel_resolved(data, model, config, kernel)
     with limited_threads(named.blas_threads):

@@ -6,7 +6,7 @@ graph. Entries other than one are kept as edge weights.
 
 from collections.abc import Hashable, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from scipy.sparse import coo_array, csc_array, csr_array, issparse
@@ -25,7 +25,7 @@ from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
 from dfl_unlearn.topology.readers.text_table import TextTable
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
-Matrix: TypeAlias = Any  # a NumPy array or a SciPy sparse array or matrix
+type Matrix = Any  # a NumPy array or a SciPy sparse array or matrix
 
 
 def edges_from_matrix(

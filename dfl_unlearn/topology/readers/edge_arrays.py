@@ -68,7 +68,7 @@ class EdgeArrays:
         lines = " and ".join(str(self.lines[link]) for link in links)
         return f"{source}: line{'s' if len(links) > 1 else ''} {lines}"
 
-    def select_edges(self, which: NDArray[Any]) -> "EdgeArrays":
+    def select_edges(self, which: NDArray[Any]) -> EdgeArrays:
         """Return the edges selected by an index array or a boolean mask."""
         if which.dtype == bool:
             which = np.flatnonzero(which)

@@ -93,7 +93,7 @@ def _edges_with_dictionaries(text: str, where: str) -> EdgeArrays:
     try:
         graph = nx.parse_edgelist(lines, None, separator, nx.MultiDiGraph)
         is_complete = graph.number_of_edges() == len(lines)  # it skips short lines
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         is_complete = False
     if not is_complete:
         raise InputFileError(

@@ -52,7 +52,7 @@ def read_matrix_market(text: str, where: str) -> EdgeArrays:
     words = " ".join(lines[1:]).split()
     try:
         matrix = _build_matrix(words, n, count, form, field, symmetry == "symmetric")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         _raise_format_error(where, f"{len(words)} values below {' '.join(sizes)}")
     return edges_from_matrix(matrix, where, [str(k + 1) for k in range(n)])
 

@@ -69,7 +69,7 @@ class TextTable:
         tails, heads = codes.reshape(2, -1)
         return EdgeArrays(names=list(names), tails=tails, heads=heads, lines=self.lines)
 
-    def below(self, rows: int, header: int = -1) -> "TextTable":
+    def below(self, rows: int, header: int = -1) -> TextTable:
         """Drop the first rows, and warn of each that is not the header.
 
         A row that may be data, because it has names of later rows, is refused.

@@ -128,7 +128,6 @@ class EpidemicLocal(_EpidemicBase):
         takers = (senders + ahead.ravel()) % n
         shares = 1.0 / np.bincount(takers)[takers]
         weights = csr_array((shares, (takers, senders)), shape=(n, n))
-        weights.sort_indices()  # SciPy 1.13 keeps the order of the entries
         arcs, reverse = np.sort([senders * n + takers, takers * n + senders])
         return unchecked_topology(
             weights, "row", directed=bool((arcs != reverse).any())

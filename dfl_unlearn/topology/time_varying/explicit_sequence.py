@@ -105,7 +105,7 @@ class ListedNetworks(ChangingNetwork):
             )
 
     @classmethod
-    def of(cls, function: Callable[[int], Network], rounds: int) -> "ListedNetworks":
+    def of(cls, function: Callable[[int], Network], rounds: int) -> ListedNetworks:
         """Record the topologies that a function of the round returns.
 
         A function that is given as a run's ``schedule`` is recorded for the run's

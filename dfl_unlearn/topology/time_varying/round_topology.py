@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -22,8 +22,8 @@ from dfl_unlearn.topology.mixing import (
 )
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
-Pairs: TypeAlias = NDArray[np.int64]
-Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[Any]
+type Pairs = NDArray[np.int64]
+type Network = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[Any]
 
 
 class RoundTopology(Topology):
@@ -48,7 +48,7 @@ def as_edge_array(given: Any, n: int, where: str) -> Pairs:
     try:
         links = given.edges() if isinstance(given, nx.Graph) else given
         pairs = links if isinstance(links, np.ndarray) else np.array(list(links))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pairs = np.array([None])
     if pairs.size == 0:
         return np.zeros((0, 2), dtype=np.int64)
@@ -63,7 +63,9 @@ def as_edge_array(given: Any, n: int, where: str) -> Pairs:
             f"{where}: must link peers in 0..{n - 1}, got {strangers[0]}; number them "
             "from 0"
         )
-    return np.asarray(pairs[pairs[:, 0] != pairs[:, 1]], dtype=np.int64)
+    is_link = pairs[:, 0] != pairs[:, 1]
+    links = pairs[is_link]
+    return np.asarray(links, dtype=np.int64)
 
 
 def topology_from_edges(pairs: Pairs, n: int, *, directed: bool = False) -> Topology:

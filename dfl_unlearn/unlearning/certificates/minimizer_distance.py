@@ -42,7 +42,7 @@ class GradientRemoval:
     @classmethod
     def of(
         cls, data: PeerData, request: ResolvedRequest, weighting: str
-    ) -> "GradientRemoval":
+    ) -> GradientRemoval:
         """Compute the change caused by a request."""
         owners = np.isin(data.owner, request.peers)
         before = objective_sample_weights(data, weighting)

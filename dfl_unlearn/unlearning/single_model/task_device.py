@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import wraps
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -19,10 +18,8 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 
-Unlearn = TypeVar("Unlearn", bound=Callable[..., LocalOutcome])
 
-
-def on_task_device(unlearn: Unlearn) -> Unlearn:
+def on_task_device[Unlearn: Callable[..., LocalOutcome]](unlearn: Unlearn) -> Unlearn:
     """Make a method's ``unlearn(self, task, rng)`` compute on the task's device.
 
     It gets a task whose parameters and samples are there. The outcome's parameters
@@ -45,7 +42,9 @@ def on_task_device(unlearn: Unlearn) -> Unlearn:
     return moved  # type: ignore[return-value]
 
 
-def checked_on_task_device(unlearn: Unlearn) -> Unlearn:
+def checked_on_task_device[Unlearn: Callable[..., LocalOutcome]](
+    unlearn: Unlearn,
+) -> Unlearn:
     """Like ``on_task_device``, but validate the task first, with ``unchanged``.
 
     If there is nothing to forget, that gives the outcome and ``unlearn`` is not called.

@@ -121,7 +121,7 @@ class _LossCheck:
         """Whether single peers unlearn, rather than the network as a whole."""
         if self._corrected is not self._final:
             return False
-        unchanged = map(torch.equal, self._before, self._final)
+        unchanged = map(torch.equal, self._before, self._final, strict=False)
         return self._outcome.protocol_name == "at-peer" or any(unchanged)
 
     @cached_property

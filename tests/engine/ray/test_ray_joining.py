@@ -84,6 +84,7 @@ def test_the_inherited_address_is_joined_only_with_permission(monkeypatch, caplo
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
 def test_the_token_probe_follows_rays_settings_for_tls_and_proxies(
     tmp_path, monkeypatch
 ):

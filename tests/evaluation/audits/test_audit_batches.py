@@ -61,7 +61,7 @@ def replicas(request=SOME, protocol=RrDu, **fields):
 )
 def test_batched_walks_are_the_single_walks(forgotten, fields):
     worlds, params = replicas(forgotten, **fields)
-    alone = torch.stack(list(map(worlds.unlearned, params, TREES)))
+    alone = torch.stack(list(map(worlds.unlearned, params, TREES, strict=True)))
     together = worlds.unlearned_together(params, TREES)
     torch.testing.assert_close(together, alone, rtol=1e-10, atol=1e-11)
     assert not torch.allclose(alone[:, 0], alone[:, -1])
@@ -87,7 +87,7 @@ def test_replicas_with_laps_and_with_random_walks_share_a_block():
     trees = [tree_by_laps[True], tree_by_laps[False]]
     worlds = build_audit_experiment(setting, RrDu())
     params = worlds.trained(trees)
-    alone = torch.stack(list(map(worlds.unlearned, params, trees)))
+    alone = torch.stack(list(map(worlds.unlearned, params, trees, strict=True)))
     torch.testing.assert_close(worlds.unlearned_together(params, trees), alone)
 
 
@@ -105,7 +105,7 @@ def test_the_steps_of_a_subclass_are_not_batched():
 def test_a_protocol_that_departs_from_the_batch_is_executed_for_every_replica():
     worlds, params = replicas(restart_probability=0.5)
     with mock.patch.object(Token, "step"):  # a fault that a batch bypasses
-        alone = torch.stack(list(map(worlds.unlearned, params, TREES)))
+        alone = torch.stack(list(map(worlds.unlearned, params, TREES, strict=True)))
         seen = replica_runner.map_replicas(
             "", worlds.unlearned, params, TREES, together=worlds.unlearned_together
         )

@@ -30,7 +30,7 @@ def statuses(folder):
 def test_a_program_from_a_pipe_has_workers_also_beside_a_long_folder(
     tmp_path, monkeypatch
 ):
-    """Its main module cannot be imported, and a socket's path would be too long."""
+    """Its main module cannot be imported, and Python must put its socket elsewhere."""
     long = tmp_path / ("z" * 100)
     long.mkdir()
     monkeypatch.setenv("TMPDIR", str(long))
@@ -40,7 +40,7 @@ def test_a_program_from_a_pipe_has_workers_also_beside_a_long_folder(
         capture_output=True,
         text=True,
     )
-    assert answer.stdout.split() == ["spawn"], answer.stderr[-2000:]
+    assert answer.stdout.split() == ["forkserver"], answer.stderr[-2000:]
     assert statuses(tmp_path / "s") == ["done", "done"]
     assert list(long.iterdir()) == []
 

@@ -10,7 +10,7 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 # At most one entry, which is dropped with its run.
-_LAST: list[tuple["weakref.ref[TrainedRun]", object, Tensor]] = []
+_LAST: list[tuple[weakref.ref[TrainedRun], object, Tensor]] = []
 
 
 def trained_replicas(run: TrainedRun, trees: Sequence[RngTree]) -> Tensor:

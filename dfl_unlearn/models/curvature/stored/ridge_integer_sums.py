@@ -46,7 +46,7 @@ class RidgeSums:
     @classmethod
     def of(
         cls, data: PeerData, selected: NDArray[np.bool_], *, per_class: bool = False
-    ) -> "RidgeSums":
+    ) -> RidgeSums:
         """Sum over the selected samples, a mask of shape ``(R,)``; reads no others."""
         width = math.prod(data.store.inputs.shape[1:])
         groups = data.num_classes if per_class else 1
@@ -83,11 +83,11 @@ class RidgeSums:
             squares -= x.square().sum(0).long()
         return not (cross.any() or squares.any())
 
-    def __sub__(self, other: "RidgeSums") -> "RidgeSums":
+    def __sub__(self, other: RidgeSums) -> RidgeSums:
         """Subtract the sums of a subset of the samples."""
         return RidgeSums(gram=self.gram - other.gram, cross=self.cross - other.cross)
 
-    def without_class(self, label: int) -> "RidgeSums":
+    def without_class(self, label: int) -> RidgeSums:
         """Return ``per_class`` sums without one class; no sample is needed."""
         row = torch.tensor([label])
         return RidgeSums(
@@ -119,7 +119,7 @@ class RidgeCost:
     num_classes: int
 
     @classmethod
-    def of(cls, data: PeerData) -> "RidgeCost":
+    def of(cls, data: PeerData) -> RidgeCost:
         """Return the costs for the data's shape."""
         return cls(math.prod(data.store.inputs.shape[1:]), data.num_classes)
 

@@ -248,8 +248,7 @@ class _TablePainter:
                 (place(0), top), place(end) - place(0), thick, linewidth=0.6
             )
             bar.update(look | {"hatch": 2 * (look.get("hatch") or "") or None})
-            if hasattr(bar, "set_hatch_linewidth"):  # since Matplotlib 3.10
-                bar.set_hatch_linewidth(0.4)
+            bar.set_hatch_linewidth(0.4)
             self.axes.add_artist(bar).set(clip_on=False, in_layout=False)
         if cell.std > 0:
             span = [place(cell.mean - cell.std), place(cell.mean + cell.std)]

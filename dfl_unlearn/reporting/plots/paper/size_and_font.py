@@ -50,7 +50,7 @@ class FigureSpec:
         font: str | Path | None = None,
         font_size: float | None = None,
         title: str | None = None,
-    ) -> "FigureSpec":
+    ) -> FigureSpec:
         """Validate the arguments of ``plot`` and return them as a ``FigureSpec``."""
         width, height = _parse_size(size)
         if font_size is None:

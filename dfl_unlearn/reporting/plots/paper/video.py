@@ -114,7 +114,7 @@ def _palette(accents: Sequence[str] = ()) -> NDArray[np.uint8]:
     pale = 0.5 + INFLUENCE(np.linspace(0.3, 1, 47))[:, :3] / 2
     greys = LinearSegmentedColormap.from_list("greys", ["white", INK])
     colours = np.concatenate([greys(np.linspace(0, 1, 65))[:, :3], scale, pale])
-    return np.round(255 * colours).astype(np.uint8)
+    return np.asarray(np.round(255 * colours), dtype=np.uint8)
 
 
 class _PaletteQuantizer:

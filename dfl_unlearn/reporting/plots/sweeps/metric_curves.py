@@ -180,7 +180,7 @@ def heat(
     if _has_rows_of_protocols(shown) and not bound_remark(lines):
         cells, titles = [np.fmax.reduce(cells)], [""]
         by_row = np.hstack(list(shown.claims.values()))
-        labels = list(map(_with_claims, labels, by_row))
+        labels = list(map(_with_claims, labels, by_row, strict=True))
     is_small = len(cells) == 1 and shown.up.name != "protocol"  # whose labels are long
     width, narrow = width_and_panel_stacking(
         figure, COLUMN if is_small else TWO_COLUMNS
@@ -244,7 +244,7 @@ def heat(
 
 def _has_rows_of_protocols(shown: HeatGrids) -> bool:
     """Return whether the protocols' grids share no row, and so fit into one panel."""
-    is_filled = np.isfinite(list(shown.grids.values())).any(axis=2)
+    is_filled = np.isfinite(np.array([*shown.grids.values()])).any(axis=2)
     return shown.up.name == "protocol" and bool(is_filled.sum(axis=0).max() == 1)
 
 

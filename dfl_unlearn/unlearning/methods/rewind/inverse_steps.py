@@ -230,7 +230,7 @@ class _InverseStepEquation:
             self._hessian = self._objective.hessian(z, damping=self._decay)
             try:
                 move = conjugate_gradient(self, -off, tolerance=1e-6).x
-            except (NonPositiveCurvatureError, SolverNotConvergedError):
+            except NonPositiveCurvatureError, SolverNotConvergedError:
                 break  # the remaining residual decides
             size = 1.0
             for _ in range(_HALVINGS):

@@ -214,7 +214,7 @@ class _AscendingToken(Token):
         protocol: Lamri2026,
         peers: ProtocolContext,
         route: Route,
-        visit: "_Visit",
+        visit: _Visit,
         certificate: Certificate,
     ) -> None:
         super().__init__(protocol, peers, route, clip_norm=protocol.clip_norm)
@@ -290,7 +290,7 @@ class _Visit:
         run: TrainedRun,
         request: ResolvedRequest,
         route: Route,
-    ) -> "_Visit":
+    ) -> _Visit:
         """Calibrate the noise by the paper's formula."""
         source, n = route.source, run.topology.n
         share = request.size(run.data) / int(run.data.retained[source])

@@ -80,7 +80,7 @@ class NoisedStart:
     release: GaussianRelease
 
     @classmethod
-    def of(cls, protocol: RrDuFields, run: TrainedRun) -> "NoisedStart":
+    def of(cls, protocol: RrDuFields, run: TrainedRun) -> NoisedStart:
         """Centre the ball as ``relearning`` says, and calibrate the noise."""
         if protocol.relearning == "fitted":
             centre = initial_parameters(run)

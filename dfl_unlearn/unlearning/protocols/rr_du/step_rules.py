@@ -97,7 +97,9 @@ class DistanceOverGradients:
         """Return the step to subtract from the model."""
         self._origin = self._origin.to(theta)
         distances, lengths = row_norms(theta - self._origin), row_norms(direction)
-        rates = list(map(self._rate, range(len(lengths)), distances, lengths))
+        rates = list(
+            map(self._rate, range(len(lengths)), distances, lengths, strict=True)
+        )
         if direction.ndim == 1:
             return direction * rates[0]
         return scale_rows_(direction.clone(), rates)

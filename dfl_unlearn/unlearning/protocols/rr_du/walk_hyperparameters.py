@@ -59,7 +59,7 @@ class WalkSchedule:
     @classmethod
     def of(
         cls, protocol: WalkFields, run: TrainedRun, request: ResolvedRequest
-    ) -> "WalkSchedule":
+    ) -> WalkSchedule:
         """Use the hyperparameters, fitting those at their defaults to the run."""
         config = run.config
         batch, peers = config.local.batch_size, len(run.topology.members)
@@ -79,7 +79,7 @@ class WalkSchedule:
             over_budget=hops > max(_AFFORDABLE_HOPS, budget.hops(0)),
         )
 
-    def for_laps(self, run: TrainedRun, request: ResolvedRequest) -> "WalkSchedule":
+    def for_laps(self, run: TrainedRun, request: ResolvedRequest) -> WalkSchedule:
         """Return the schedule of whole laps that replace this fitted random walk."""
         if run.model.convex:
             budget = _GradientBudget.of(run, request, _LEAST_CONVEX_LAP_COST)
@@ -131,7 +131,7 @@ class _GradientBudget:
     @classmethod
     def of(
         cls, run: TrainedRun, request: ResolvedRequest, least_cost: float
-    ) -> "_GradientBudget":
+    ) -> _GradientBudget:
         """Aim at the fraction ``least_cost`` of retraining, or at a few passes."""
         # The size of a peer's forget set is not public; removal of an entire peer is.
         kept = replace(run.data, dropped=None, vacated=None)
@@ -140,7 +140,7 @@ class _GradientBudget:
             kept = kept.without(whole.resolve(kept))
         retraining = run.config.rounds * samples_per_round(kept, run.config)
         most = _MOST_COST * retraining
-        passes = min(_PASSES * kept.retained.sum(), most)
+        passes = min(_PASSES * int(kept.retained.sum()), most)
         aim = int(max(least_cost * retraining, passes))
         return cls(aim=aim, most=most, batch=run.config.local.batch_size)
 

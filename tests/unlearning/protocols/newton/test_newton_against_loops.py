@@ -217,12 +217,14 @@ class Stack:
         self.equation = dsgd_fixed_point.FixedPointEquation(removal.run, retain)
 
     def residual(self, models):
-        gradients = list(map(SAMPLES.gradient_sum, models, self.weights))
+        gradients = list(map(SAMPLES.gradient_sum, models, self.weights, strict=True))
         return self.linear @ models + RATE * np.array(gradients)
 
     def step(self, models, tolerance=1e-3):
         """The step whose error is a Chebyshev polynomial of the Jacobian."""
-        hessians = block_diag(*map(SAMPLES.hessian_sum, models, self.weights))
+        hessians = block_diag(
+            *map(SAMPLES.hessian_sum, models, self.weights, strict=True)
+        )
         jacobian = np.kron(self.linear, np.eye(P)) + RATE * hessians
         values, vectors = np.linalg.eigh(jacobian)
         speed = np.arccosh((self.high + self.low) / (self.high - self.low))
