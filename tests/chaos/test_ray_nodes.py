@@ -218,7 +218,8 @@ def test_a_cluster_without_tokens_is_refused(machines, session, monkeypatch):
         "from ray.cluster_utils import Cluster; import ray, sys\nfrom "
         "dfl_unlearn.engine.ray.env_var_isolation import without_dashboard as "
         "without_api_server\nwith without_api_server(ray):\n    c = "
-        "Cluster(initialize_head=True, head_node_args=dict(num_cpus=1, "
+        "Cluster(initialize_head=True, enable_token_auth=False, "
+        "head_node_args=dict(num_cpus=1, "
         "include_dashboard=False, object_store_memory=100*2**20))\nprint('at', "
         "c.address, flush=True)\nsys.stdin.read()\nc.shutdown()\n"
     )
