@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Literal, Union
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.signatures import evaluated_signature, field_types
 from dfl_unlearn._core.tuning_record import TUNED_ON, TuningRecord, with_tuning
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.registry import Registry
@@ -63,7 +64,7 @@ def _inspect_settings(entry: Any, positional: bool) -> list[tuple[str, Any, Any]
     empty, missing = inspect.Parameter.empty, dataclasses.MISSING
     found: list[tuple[str, Any, Any]] = []
     if dataclasses.is_dataclass(entry):
-        hints = typing.get_type_hints(entry)
+        hints = field_types(entry)
         for f in dataclasses.fields(entry):
             if f.init and f.default_factory is not missing:
                 found.append((f.name, hints[f.name], f.default_factory))
@@ -72,7 +73,7 @@ def _inspect_settings(entry: Any, positional: bool) -> list[tuple[str, Any, Any]
                 setting = Setting(annotation=hints[f.name], default=default)
                 found.append((f.name, setting, None))
         return found
-    for name, p in inspect.signature(entry, eval_str=True).parameters.items():
+    for name, p in evaluated_signature(entry).parameters.items():
         if p.kind is p.KEYWORD_ONLY or (
             positional and p.kind is p.POSITIONAL_OR_KEYWORD
         ):

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
-from dfl_unlearn._core.signatures import signature
+from dfl_unlearn._core.signatures import evaluated_signature
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.input_layout import InputLayout
@@ -283,10 +283,7 @@ def _with_subsets[E: Callable[..., Any]](load: E) -> E:
         whole = load(*args, **fields)
         return whole.subset(rows, test_rows) if isinstance(whole, Dataset) else whole
 
-    try:
-        known = inspect.signature(load, eval_str=True)
-    except NameError:  # an annotation that only type checkers can resolve
-        known = signature(load)
+    known = evaluated_signature(load)
     kind = inspect.Parameter.KEYWORD_ONLY
     added = [
         inspect.Parameter(name, kind, default=None, annotation=int | None)
