@@ -105,6 +105,23 @@ def test_ids_survive_erasure_deleted_samples_and_a_join(tmp_path):
     assert named_inputs(load_run(run.folder, data=rest).data, "person-11") == [3, 9]
 
 
+def test_copies_of_forgotten_samples_without_ids_do_not_join(tmp_path):
+    shared = X[ROWS[0][:1]], Y[ROWS[0][:1]]
+    second = tuple(map(torch.cat, zip(SLICES[1], shared, strict=True)))
+    data = PeerData.from_tensors([SLICES[0], second, *SLICES[2:]], TEST)
+    run = simulate("path", data, "logistic", rounds=2, learning_rate=0.01)
+    outcome = unlearn(run.save(tmp_path), ForgetRequest.whole_peer(0), "retrain")
+    commit_outcome(outcome)
+    run = load_run(tmp_path, data=data)
+    # Peer 1 retains a copy of the first sample, and the last one is new.
+    inputs, labels = torch.cat([SLICES[0][0][:3], X[:1] + 0.5]), SLICES[0][1][:4]
+    with pytest.raises(DataError, match=r"copies at the positions 1, 2; leave"):
+        run.join((inputs, labels), neighbors=[1])
+    run = run.join((inputs[[0, 3]], labels[[0, 3]]), neighbors=[1])
+    run = run.join((inputs, labels), neighbors=[1], forgotten_ids=[])
+    assert run.data.retained.tolist() == [0, 9, 11, 16, 2, 4]
+
+
 def test_numbers_that_count_joined_samples_are_pointed_out():
     (warning,) = record_warnings(PeerData.from_tensors(SLICES, TEST), ["3"])
     assert "ids=" in warning
