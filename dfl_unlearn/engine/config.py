@@ -300,7 +300,8 @@ class SimulationConfig:
         peer_weighting: ``uniform`` gives every peer's mean loss the same weight;
             ``size`` weights it by the peer's number of samples, as if the data were
             pooled. ``updates`` applies that weight to the peer's local update instead
-            of to each gradient, as FedAvg does.
+            of to each gradient, as FedAvg does. Private training counts the samples
+            that a peer stored, even if some are forgotten.
         schedule: Time-varying topology; None uses the fixed topology. A function of the
             round is converted by ``ListedNetworks.of(function, rounds)``.
         faults: Simulated network faults and Byzantine peers; none by default. One

@@ -32,6 +32,7 @@ from dfl_unlearn.simulation.join_or_train_further import (
     topology_after_join,
 )
 from dfl_unlearn.simulation.trained_run import TrainedRun
+from dfl_unlearn.simulation.training.small_peer_noise import check_joining_size
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.checks import check_before_training
@@ -70,6 +71,7 @@ def check_events(
                 samples = everyone.local(Position(peer))
                 known = Identities.of(everyone, peer)
                 check_not_forgotten(data, known)
+                check_joining_size(data, config, len(samples))
                 data = with_peer_samples(data, samples, topology.labels[-1], known)
             else:
                 assert event.forget is not None

@@ -94,10 +94,11 @@ def pairwise_epsilon(
     The work is limited to a few seconds. If observers * rounds * entries of W exceeds
     about 2 million, the result is a looser upper bound and says so.
 
-    The bound ``pairwise`` also needs samples at every peer and no augmentation, and it
-    is looser in large networks. ``rounds seen`` needs honest peers on a fixed graph,
-    and the same settings in all rounds. ``all rounds`` needs training by ``dp-gossip``
-    alone, no earlier request, and samples left at every owner.
+    The bound ``pairwise`` also needs samples at every peer, uniform weights of the
+    peers and no augmentation, and it is looser in large networks. ``rounds seen`` needs
+    honest peers on a fixed graph, and the same settings in all rounds. ``all rounds``
+    needs training by ``dp-gossip`` alone, no earlier request, and samples left at every
+    owner.
 
     The epsilon between peers also appears in certificates, reports,
     ``dfl-unlearn ledger``, the plot ``pairwise-epsilon``, and the metrics

@@ -174,6 +174,7 @@ def private_train(
     l2=0.0,
     weight_decay=0.0,
     block_peers=16,
+    by_size=False,
 ):
     """DP-SGD with gossip: a Poisson batch, clipped one by one, noise on the sum."""
     x = initial.double().clone()
@@ -188,7 +189,9 @@ def private_train(
             )
             noise = private_noise(seed, len(peers), i, t, x.shape[1], block_peers)
             total = total + noise_multiplier * clip_norm * noise
-            g = total / (rate * sizes[i]) + (l2 + weight_decay) * x[i]
+            divisor = np.mean(sizes) if by_size else sizes[i]
+            g = total / (rate * divisor) + l2 * sizes[i] / divisor * x[i]
+            g = g + weight_decay * x[i]
             moved[i] = x[i] - step * g
         x = w @ moved if form == "atc" else w @ x + (moved - x)
     return x

@@ -69,7 +69,10 @@ SETTINGS = {
     ),
     # Private rounds barely read the samples here, so any other reading stands out.
     "private, clipped hard": Setting(
-        {"trainer": DpGossip(noise_multiplier=20.0, rate=0.5, clip_norm=1e-9)}
+        {
+            "trainer": DpGossip(noise_multiplier=20.0, rate=0.5, clip_norm=1e-9),
+            "peer_weighting": "size",
+        }
     ),
     "private, contracting": Setting(
         {"trainer": DpGossip(noise_multiplier=20.0, rate=1, clip_norm=3)}

@@ -13,7 +13,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.norm_bounds import max_squared_norm
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
-from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
+from dfl_unlearn.engine.rounds.local_training import training_weights
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
@@ -112,9 +112,7 @@ class Recorder:
             dynamics=Dynamics(
                 form=config.trainer.form,
                 local_steps=config.local.per_round(setup.data.sizes),
-                scale=peer_objective_weights(
-                    setup.data, config.peer_weighting, setup.schedule
-                ),
+                scale=training_weights(setup.data, config, setup.schedule),
                 decay=setup.model.l2,
                 weight_decay=config.local.weight_decay,
                 momentum=config.local.momentum,

@@ -11,7 +11,8 @@ plus the l2 term; mixing is that of ``d-sgd`` in either form. Adding or removing
 sample changes the sum by at most C, and the divisor, the *expected* batch size, is
 public and does not change. (The realized size would change, and a mean over it has no
 such bound.) An empty batch is a step like any other: noise is added and privacy budget
-is spent.
+is spent. ``peer_weighting="size"`` multiplies the step by n_i over the mean of these
+public sizes, so that all peers add the same noise.
 
 For any one sample, an observer of all messages of all rounds sees T adaptively composed
 Poisson-subsampled Gaussian mechanisms (local privacy, ``docs/derivations.md`` D20: all
@@ -186,11 +187,10 @@ class DpGossip(StatelessTrainer):
                     f"local.{name}: must stay at its default for dp-gossip, got "
                     f"{value}; {remedy}"
                 )
-        if config.peer_weighting != "uniform":
+        if config.peer_weighting == "updates":
             raise InvalidArgumentError(
-                "peer_weighting: must be 'uniform' for dp-gossip, got "
-                f"{config.peer_weighting!r}; with weights by size, one sample changes "
-                "the weight of every peer"
+                "peer_weighting: must be 'uniform' or 'size' for dp-gossip, got "
+                "'updates'; use 'size', which is the same for a single plain step"
             )
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:

@@ -43,6 +43,7 @@ from dfl_unlearn.simulation.training.setting_keywords import (
     LOCAL_KEYWORDS,
     given_settings,
 )
+from dfl_unlearn.simulation.training.small_peer_noise import needs_weights_by_size
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import schedules
 
@@ -117,6 +118,8 @@ def converging(
         trainer: Another trainer than the default, or its name. A private one gets one
             plain step per round at a constant rate, and by default 100 rounds. The rate
             of a private classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.
+            Peers are weighted by size if uniform weights would give the mean model over
+            1.5 times as much noise.
         **settings: Other fields of ``SimulationConfig``, and the ``learning_rate``,
             ``batch_size`` and ``optimizer`` of its local steps. None keeps the default,
             except that ``batch_size=None`` is the full batch.
@@ -230,7 +233,10 @@ def _private_defaults(
     rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
     local = LocalSteps(learning_rate=rate / max(1.0, plain.private.clip_norm))
     return replace(
-        plain, local=local, rounds=plain.rounds if rounds is None else rounds
+        plain,
+        local=local,
+        rounds=plain.rounds if rounds is None else rounds,
+        peer_weighting="size" if needs_weights_by_size(data) else "uniform",
     )
 
 

@@ -93,12 +93,14 @@ def trained(kind, config, request=None):
 )
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize("rate", [0.3, 1.0])
-def test_a_run_is_dp_sgd_written_out_row_by_row(kind, kernel, form, rate):
+@pytest.mark.parametrize("weighting", ["uniform", "size"])
+def test_a_run_is_dp_sgd_written_out_row_by_row(kind, kernel, form, rate, weighting):
     trainer = DpGossip(clip_norm=0.4, noise_multiplier=0.7, rate=rate, form=form)
     local = LocalSteps(learning_rate=STEP, lr_schedule="cosine", weight_decay=0.02)
     config = settings(
         trainer, local=local, kernel=kernel, common_init=False, block_peers=2
     )
+    config = replace(config, peer_weighting=weighting)
     request = ForgetRequest.samples(peer=2, indices=[1, 3, 4])
     run, losses, pairs = trained(kind, config, request)
     split = [
@@ -120,6 +122,7 @@ def test_a_run_is_dp_sgd_written_out_row_by_row(kind, kernel, form, rate):
         l2=0.05,
         weight_decay=0.02,
         block_peers=2,
+        by_size=weighting == "size",
     )
     agree(run.state.params, expected)
 
@@ -370,9 +373,9 @@ def test_settings_that_break_the_step_are_refused(local, match):
         SimulationConfig.plain(trainer=DpGossip(), local=local)
 
 
-def test_weights_by_size_are_refused():
-    with pytest.raises(InvalidArgumentError, match=r"peer_weighting.*'size'"):
-        SimulationConfig.plain(trainer=DpGossip(), peer_weighting="size")
+def test_weights_on_updates_are_refused():
+    with pytest.raises(InvalidArgumentError, match=r"got 'updates'; use 'size'"):
+        SimulationConfig.plain(trainer=DpGossip(), peer_weighting="updates")
 
 
 @pytest.mark.parametrize(
