@@ -327,3 +327,20 @@ def test_a_study_of_trainers_says_if_their_local_steps_differ(local):
     )
     said = "local steps per round (d-sgd 10, gradient-tracking 1)"
     assert (said in " ".join(str(study).split())) == (local is None)
+
+
+@pytest.mark.long
+def test_the_remedy_for_unequal_trainers_keeps_private_training_as_it_is():
+    data = dfl.PeerData.load("digits", peers=16, partition="dirichlet", alpha=0.1)
+    trainers = [None, dfl.DpGossip(epsilon=8)]
+    default = dfl.benchmark("ring", data, trainer=trainers, seeds=[0], jobs=1)
+    text = " ".join(str(default).split())
+    assert "rounds (d-sgd 1000, dp-gossip 100)" in text
+    remedy = "rounds=100, local=LocalSteps(steps=1, learning_rate=0.5), peer_weighting="
+    assert f"{remedy}'size'." in text
+    local = dfl.LocalSteps(steps=1, learning_rate=0.5)
+    stated = {"rounds": 100, "local": local, "peer_weighting": "size"}
+    equal = dfl.benchmark("ring", data, trainer=trainers, seeds=[0], jobs=1, **stated)
+    assert "equal work" not in " ".join(str(equal).split())
+    before, after = (x.to_frame()["test-accuracy"].tolist() for x in (default, equal))
+    assert before[0] > after[0] > after[1] == before[1]

@@ -28,6 +28,12 @@ from dfl_unlearn.simulation.folder.topology_and_history import read_topology
 
 PEERS, GAP = "peers", "spectral-gap"
 UNSET = "default"
+_WORK = {
+    "rounds": ("rounds", "rounds"),
+    "local": ("local.steps", "local steps per round"),
+    "peer_weighting": ("peer_weighting", "weights of the peers"),
+}
+"""Keywords whose default depends on the trainer, with a setting's path and its name."""
 """What figures call an option of a protocol that is None."""
 _SIZE, _NOISE = "topology.n", "training.trainer.noise_multiplier"
 _WORDS = {"unlearning": "protocol", "forget": "request"}
@@ -171,24 +177,47 @@ def resolved_dimensions(
 
 
 def unequal_steps(cases: Iterable[Case], axes: Sequence[str]) -> Iterator[str]:
-    """Say so if the compared trainers got different local steps by default."""
+    """Say so if the compared trainers got different amounts of work by default."""
     varied = ",".join(axes)
-    if "training.trainer" not in varied or "training.local" in varied:
+    if "training.trainer" not in varied:
         return
-    steps: dict[str, set[int]] = {}
-    for config in map(stored_config, cases):
-        trainer = entry_at(config, "training.trainer.use")
-        if trainer and (count := entry_at(config, "training.local.steps")):
-            steps.setdefault(trainer, set()).add(count)
-    if len({frozenset(counts) for counts in steps.values()}) > 1:
-        each = ", ".join(
-            f"{name} {' or '.join(map(str, sorted(counts)))}"
-            for name, counts in steps.items()
-        )
-        yield (
-            f"The trainers take different numbers of local steps per round ({each}). "
-            "To compare them at equal work, give all the same local=LocalSteps(...)."
-        )
+    tables = [entry_at(config, "training") for config in map(stored_config, cases)]
+    trainings = [each for each in tables if entry_at(each, "trainer.use")]
+    differences = {
+        keyword: f"{words} ({values})"
+        for keyword, (path, words) in _WORK.items()
+        if f"training.{keyword}" not in varied
+        and (values := _unequal_by_trainer(trainings, path))
+    }
+    if not differences:
+        return
+    # The trainer with the fewest local steps may accept no more, so the others follow.
+    least = min(trainings, key=lambda each: (each["local"]["steps"], each["rounds"]))
+    steps, rate = least["local"]["steps"], least["local"]["learning_rate"]
+    remedies = {
+        "rounds": f"rounds={least['rounds']}",
+        "local": f"local=LocalSteps(steps={steps}, learning_rate={rate:g})",
+        "peer_weighting": f"peer_weighting={least['peer_weighting']!r}",
+    }
+    remedy = ", ".join(remedies[keyword] for keyword in differences)
+    yield (
+        f"The trainers differ in their {' and '.join(differences.values())}. "
+        f"To compare them at equal work, give all {remedy}."
+    )
+
+
+def _unequal_by_trainer(trainings: Iterable[Mapping[str, Any]], path: str) -> str:
+    """List each trainer's values of a setting; "" if all trainers have the same."""
+    found: dict[str, set[Any]] = {}
+    for training in trainings:
+        name = training["trainer"]["use"]
+        found.setdefault(name, set()).add(entry_at(training, path))
+    if len(set(map(frozenset, found.values()))) < 2:
+        return ""
+    return ", ".join(
+        f"{name} {' or '.join(map(str, sorted(values)))}"
+        for name, values in found.items()
+    )
 
 
 def _varied_settings(
