@@ -309,8 +309,8 @@ class Topology:
         if number in self.left or number in departed:
             raise UnknownPeerError(
                 "peer: must be in the network, got "
-                f"{format_peer(self.labels, number)}, which has left; use the run from "
-                "before it left"
+                f"{format_peer(self.labels, number)}, which has left; choose another, "
+                "or use the run from before it left"
             )
         return number
 

@@ -42,8 +42,8 @@ def check_joining_size(data: PeerData, config: SimulationConfig, size: int) -> N
         raise DataError(
             "samples: must be about as many as the other peers' in private training "
             f"with uniform weights, got {size:,} against a mean of {before.mean():,.0f}"
-            f", which would multiply the noise in all models by {new / old:.1f}; train "
-            'the run with peer_weighting="size"'
+            f", which would multiply the noise in all models by {new / old:.1f}; give "
+            'simulate peer_weighting="size" in a new run, or merge small peers'
         )
 
 
