@@ -40,7 +40,8 @@ from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requ
 
 DATA = PeerData.load("gaussian-classes", peers=4)
 OTHER = PeerData.load("gaussian-classes", peers=40, seed=1)
-X, Y = OTHER.local(0).inputs, OTHER.local(0).labels
+# Scaled, since a peer may not join with copies of the forgotten samples of DATA.
+X, Y = 0.99 * OTHER.local(0).inputs, OTHER.local(0).labels
 CONFIG = SimulationConfig.plain(
     rounds=4, evaluate_every=2, local=LocalSteps(momentum=0.5)
 )
@@ -158,7 +159,10 @@ def life(run, settle, protocol="one-shot-newton"):
     run = run.join((X, Y), neighbors=[0, 3]).train(4)
     request = ForgetRequest.whole_peer(2, departure="leave")
     run = settle(unlearn(run, request, protocol)).train(2)
-    return run.join(OTHER.local(1), neighbors=[4]).train(2)
+    last = OTHER.local(1)
+    return run.join(TensorBatch(0.99 * last.inputs, last.labels), neighbors=[4]).train(
+        2
+    )
 
 
 def test_a_folder_and_memory_give_the_same_run(tmp_path):
