@@ -71,7 +71,9 @@ def check_events(
                 samples = everyone.local(Position(peer))
                 known = Identities.of(everyone, peer)
                 check_not_forgotten(data, known)
-                check_joining_size(data, config, len(samples))
+                check_joining_size(
+                    data, config, size=len(samples), rounds=config.rounds
+                )
                 data = with_peer_samples(data, samples, topology.labels[-1], known)
             else:
                 assert event.forget is not None

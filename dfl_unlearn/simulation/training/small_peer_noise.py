@@ -27,8 +27,10 @@ def needs_weights_by_size(data: PeerData) -> bool:
     return len(sizes) > 1 and _noise_excess(sizes) > _EXCESS
 
 
-def check_joining_size(data: PeerData, config: SimulationConfig, size: int) -> None:
-    """Reject a new peer whose noise would undo what private training has learned."""
+def check_joining_size(
+    data: PeerData, config: SimulationConfig, *, size: int, rounds: int
+) -> None:
+    """Reject a new peer whose noise would undo what the private ``rounds`` learned."""
     private = config.private
     if private is None or config.peer_weighting != "uniform" or not size:
         return
@@ -36,7 +38,7 @@ def check_joining_size(data: PeerData, config: SimulationConfig, size: int) -> N
     after = np.append(before, size)
     step = config.local.learning_rate * private.noise_multiplier * private.clip_norm
     # The variance adds up over the rounds; as many as before are assumed to follow.
-    total = step / private.rate * math.sqrt(config.rounds)
+    total = step / private.rate * math.sqrt(rounds)
     old, new = (total * _mean_model_noise(sizes) for sizes in (before, after))
     if old <= _HARMFUL < new and new > _EXCESS * old:
         raise DataError(

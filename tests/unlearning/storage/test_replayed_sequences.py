@@ -194,3 +194,8 @@ def test_an_error_names_imported_models(tmp_path):
         replays(run, tmp_path)
     with pytest.raises(ReplayDivergedError, match="began with imported models"):
         replays(run.train(2), tmp_path)
+
+
+def test_a_join_with_admitted_copies_of_forgotten_samples_replays(tmp_path):
+    run = served(trained(tmp_path), FIRST, "retrain")
+    assert replays(run.join(DATA.local(2), [0], forgotten_ids=[]), tmp_path)
