@@ -28,13 +28,13 @@ from dfl_unlearn.simulation.folder.topology_and_history import read_topology
 
 PEERS, GAP = "peers", "spectral-gap"
 UNSET = "default"
+"""What figures call an option of a protocol that is None."""
 _WORK = {
     "rounds": ("rounds", "rounds"),
     "local": ("local.steps", "local steps per round"),
     "peer_weighting": ("peer_weighting", "weights of the peers"),
 }
 """Keywords whose default depends on the trainer, with a setting's path and its name."""
-"""What figures call an option of a protocol that is None."""
 _SIZE, _NOISE = "topology.n", "training.trainer.noise_multiplier"
 _WORDS = {"unlearning": "protocol", "forget": "request"}
 # These name other columns of the frames.

@@ -17,7 +17,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import DataError
 
-_EXCESS = 1.5  # factor on the noise that weights by size would leave
+_EXCESS = 1.5  # largest factor by which small peers may raise the noise
 _HARMFUL = 0.3  # total noise on a parameter of the mean model
 
 
@@ -40,12 +40,12 @@ def check_joining_size(
     # The variance adds up over the rounds; as many as before are assumed to follow.
     total = step / private.rate * math.sqrt(rounds)
     old, new = (total * _mean_model_noise(sizes) for sizes in (before, after))
-    if old <= _HARMFUL < new and new > _EXCESS * old:
+    if new > max(_HARMFUL, _EXCESS * old):
         raise DataError(
             "samples: must be about as many as the other peers' in private training "
             f"with uniform weights, got {size:,} against a mean of {before.mean():,.0f}"
-            f", which would multiply the noise in all models by {new / old:.1f}; give "
-            'simulate peer_weighting="size" in a new run, or merge small peers'
+            f", which would multiply the noise in all models by {new / old:.1f}; pass "
+            'peer_weighting="size" to simulate for a new run, or merge small peers'
         )
 
 
