@@ -95,8 +95,8 @@ def test_a_run_folders_own_file_means_what_its_run_did(tmp_path, beside, meant):
 
 
 def test_an_experiment_of_a_later_format_is_refused():
-    with pytest.raises(ConfigError, match="format must be 10, got 11; read it with"):
-        read_experiment({"format": 11})
+    with pytest.raises(ConfigError, match="format must be 11, got 99; read it with"):
+        read_experiment({"format": 99})
 
 
 def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
@@ -288,7 +288,7 @@ def test_every_stored_file_has_the_number_of_its_format(project):
         if file.suffix == ".json":
             assert json.loads(file.read_text())["format"] >= 1
         elif file.suffix == ".toml":
-            assert "format = 10" in file.read_text().splitlines()
+            assert "format = 11" in file.read_text().splitlines()
         elif file.is_file():
             assert any(map(file.match, manifest["formats"])), file
     assert {"networkx", "scipy"} <= manifest["versions"].keys()

@@ -1,26 +1,29 @@
 """The only package that knows what earlier releases stored.
 
 ``upgraded`` converts stored JSON to the present format, in memory, so that opening a
-folder changes no file. Each kind of file has one module here, which imports only from
-``_core``. The steps that need data, a model or a run are in ``opened``.
+folder changes no file. Each kind of file has one module here, with one step for each
+format that changed it, and imports only from ``_core``. The steps that need data, a
+model or a run are in ``opened``.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from dfl_unlearn.migrations.attempts import upgraded_attempt, upgraded_outcome
 from dfl_unlearn.migrations.manifests import upgraded_manifest
+from dfl_unlearn.migrations.steps import Step, Steps
 from dfl_unlearn.migrations.studies import upgraded_case, upgraded_plan
 
-_STEPS: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+_STEPS: Mapping[str, Step] = {
     "manifest.json": upgraded_manifest,
     "outcomes/*/attempt.json": upgraded_attempt,
     "outcomes/*/outcome.json": upgraded_outcome,
     "sweep.json": upgraded_plan,
     "case.json": upgraded_case,
+    "streams.json": Steps(),
 }
-"""The step for each file; ``*`` stands for any folder, such as an attempt's."""
+"""The upgrade of each file; ``*`` stands for any folder, such as an attempt's."""
 
 
 def upgraded(rel: str, stored: Any) -> Any:

@@ -3,25 +3,20 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn.migrations.release import RELEASE, UNNUMBERED
+from dfl_unlearn.migrations.release import FIRST_COMMON, RELEASE, UNNUMBERED
 from dfl_unlearn.migrations.settings import PROTOCOLS, restated
+from dfl_unlearn.migrations.steps import Steps
 
 _WRITER = "writer"
-"""Key in an upgraded outcome: 1 or 2 for the releases 0.1.0, and 3 for later ones."""
+"""Key in an upgraded outcome: the release that wrote it; 3 stands for 3 to 9."""
 
 
-def upgraded_attempt(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return an ``attempt.json`` of any release in the present format."""
-    if stored.get("format", 1) not in (1, 2):
-        return stored
-    return {"algorithms": UNNUMBERED, **stored, "format": RELEASE}
+def _attempt_to_10(stored: dict[str, Any]) -> dict[str, Any]:
+    return {"algorithms": UNNUMBERED, **stored}
 
 
-def upgraded_outcome(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return an ``outcome.json`` of any release in the present format."""
+def _outcome_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     number = stored.get("format", 1)
-    if number not in (1, 2, 3, 4):
-        return stored
     is_first = number == 1 and "attempt" not in stored
     protocol = restated(stored["protocol"], "unlearning", PROTOCOLS, is_first=is_first)
     return {
@@ -31,8 +26,17 @@ def upgraded_outcome(stored: dict[str, Any]) -> dict[str, Any]:
         **stored,
         "protocol": protocol,
         _WRITER: 1 if is_first else 2 if number == 1 else 3,
-        "format": RELEASE,
     }
+
+
+def _outcome_to_11(stored: dict[str, Any]) -> dict[str, Any]:
+    return {_WRITER: 10, **stored}
+
+
+upgraded_attempt = Steps(to={10: _attempt_to_10}, earlier=(None, 1, 2))
+upgraded_outcome = Steps(
+    to={10: _outcome_to_10, 11: _outcome_to_11}, earlier=(None, 1, 2, 3, 4)
+)
 
 
 def _note_kind(text: str) -> dict[str, str]:
@@ -52,7 +56,7 @@ def algorithm_of(
     """
     writer = outcome.get(_WRITER, RELEASE)
     if writer > 2:
-        return (RELEASE, RELEASE) if writer == RELEASE else (study, study)
+        return (writer, writer) if writer >= FIRST_COMMON else (study, study)
     is_retired = _is_retired(outcome["protocol"], writer, strongly_convex)
     return writer, writer if is_retired else study
 

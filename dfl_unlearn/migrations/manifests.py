@@ -1,8 +1,8 @@
 """Upgrade of the ``manifest.json`` of a run, and that of a checkpoint.
 
 Releases 1 to 9 wrote the lowest format that no released version could misread, and
-marked a corrected behaviour by a new entry. The steps therefore look at the entries,
-not at the number.
+marked a corrected behaviour by a new entry. The step to format 10 therefore looks at
+the entries, not at the number.
 """
 
 from typing import Any
@@ -12,7 +12,8 @@ from dfl_unlearn.migrations.data_options import (
     list_options,
     table_options,
 )
-from dfl_unlearn.migrations.release import RELEASE
+from dfl_unlearn.migrations.release import FIRST_COMMON
+from dfl_unlearn.migrations.steps import Steps
 
 UNSTATED_READING = "unstated_reading"
 """Marks, in ``info``, a run whose data may have been read by rules that it omits."""
@@ -32,11 +33,16 @@ MODULES_OF_0_3 = ("unconfigured-adapters", "renumbered-labels", "unused-statisti
 
 def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a run's manifest in the present format."""
-    if stored.get("format") not in range(1, RELEASE):
-        return stored
+    manifest = _MANIFEST(stored)
+    if manifest is not stored and (coming := stored.get("next")):
+        # A commit was interrupted; its manifest has the format of the file.
+        manifest["next"] = _MANIFEST(coming | {"format": stored["format"]})
+    return manifest
+
+
+def _manifest_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     manifest: dict[str, Any] = {"formats": {}, "ahead": 0} | stored
     manifest |= {
-        "format": RELEASE,
         "noise": "seed",  # no run had a secret
         "training": _training(stored["training"]),
         "rules": sorted(_rules(stored)),
@@ -47,18 +53,18 @@ def upgraded_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     if not recipe or recipe["dataset"] in _TABLES or recipe["partition"] == "lists":
         manifest["info"] = stored["info"] | {UNSTATED_READING: True}
     manifest["info"] = _info(manifest["info"])
-    if coming := stored.get("next"):  # an interrupted commit
-        manifest["next"] = upgraded_manifest(coming | {"format": stored["format"]})
-        if "commit" in coming:
-            manifest["next"]["commit"] = {"add": {}, "remove": []} | coming["commit"]
+    if "commit" in stored:  # the plan of an interrupted one
+        manifest["commit"] = {"add": {}, "remove": []} | stored["commit"]
     return manifest
 
 
-def upgraded_checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
+def _checkpoint_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's manifest, whose settings must equal those of its run."""
-    if stored.get("format") != 1:
-        return stored
-    return stored | {"format": RELEASE, "training": _training(stored["training"])}
+    return stored | {"training": _training(stored["training"])}
+
+
+_MANIFEST = Steps(to={10: _manifest_to_10}, earlier=range(1, FIRST_COMMON))
+upgraded_checkpoint = Steps(to={10: _checkpoint_to_10}, earlier=(1,))
 
 
 def _training(stored: dict[str, Any]) -> dict[str, Any]:

@@ -9,15 +9,20 @@ from collections.abc import Mapping
 from typing import Any
 
 from dfl_unlearn._core.roster import Roster
-from dfl_unlearn.migrations.release import RELEASE
+from dfl_unlearn.migrations.release import FIRST_COMMON, RELEASE
 
 Table = Mapping[str, Any]
+
+
+def states_names(stored: Table) -> bool:
+    """Return whether the integers of a stored experiment are names already."""
+    return stored.get("format") in range(FIRST_COMMON, RELEASE + 1)
 
 
 def with_names(stored: Table, manifest: Table) -> dict[str, Any]:
     """Return a run's experiment with the names that the run's manifest records."""
     found = {**stored, **requests_with_names(stored, manifest)}
-    if stored.get("format") == RELEASE:
+    if states_names(stored):
         return found
     peers, classes = _rosters(manifest)
     if backdoor := stored.get("data", {}).get("backdoor"):
@@ -30,7 +35,7 @@ def with_names(stored: Table, manifest: Table) -> dict[str, Any]:
 
 def requests_with_names(stored: Table, manifest: Table) -> dict[str, Any]:
     """Return the tables of requests and events that ``with_names`` replaces."""
-    if stored.get("format") == RELEASE:
+    if states_names(stored):
         return {}
     peers, classes = _rosters(manifest)
     steps = {"forget": _request, "events": _event}

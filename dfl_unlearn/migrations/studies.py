@@ -3,7 +3,8 @@
 import re
 from typing import Any
 
-from dfl_unlearn.migrations.release import RELEASE, UNNUMBERED
+from dfl_unlearn.migrations.release import UNNUMBERED
+from dfl_unlearn.migrations.steps import Steps
 
 _WORDING = {
     "unconverged": r"Training had not converged",
@@ -14,24 +15,20 @@ _WORDING = {
 """How the notes of a case of format 1 begin; it has no other kinds."""
 
 
-def upgraded_plan(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a ``sweep.json`` of any release in the present format.
+def _plan_to_10(stored: dict[str, Any]) -> dict[str, Any]:
+    """Leave the tables as the user gave them; a case's ``config.json`` has what ran."""
+    return {"algorithms": UNNUMBERED, **stored}
 
-    Its tables stay as the user gave them; each case's ``config.json`` has what ran.
-    """
-    if stored.get("format") not in (1, 2, 3):
+
+def _case_to_10(stored: dict[str, Any]) -> dict[str, Any]:
+    if stored["format"] > 1:
         return stored
-    return {"algorithms": UNNUMBERED, **stored, "format": RELEASE}
+    details = [_note_details(text) for text in stored.get("notes", ())]
+    return {**stored, "note_details": details, "notes_by_label": True}
 
 
-def upgraded_case(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a ``case.json`` of any release in the present format."""
-    if stored.get("format") not in (1, 2, 3):
-        return stored
-    if stored["format"] == 1:
-        details = [_note_details(text) for text in stored.get("notes", ())]
-        stored = {**stored, "note_details": details, "notes_by_label": True}
-    return {**stored, "format": RELEASE}
+upgraded_plan = Steps(to={10: _plan_to_10}, earlier=(1, 2, 3))
+upgraded_case = Steps(to={10: _case_to_10}, earlier=(1, 2, 3))
 
 
 def _note_details(text: str) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from given_tables import RUNS, listed_digits
 import dfl_unlearn as dfl
 from dfl_unlearn._core.roster import Position
 from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.migrations.release import RELEASE
 
 CASES = {f"{x}-{build.__name__}": build for x in RUNS for build in RUNS[x]}
 
@@ -44,7 +45,9 @@ def test_it_trains_further_and_is_erased_in_its_folder_and_in_a_copy(name):
         opened = dfl.load_run(folder, data=given)
         assert opened.state.params.equal(outcome.state.params)
         assert opened.data.store.inputs[:2].equal(run.data.store.inputs[:2])
-        assert json.loads(Path(folder, "manifest.json").read_text())["format"] == 10
+        assert (
+            json.loads(Path(folder, "manifest.json").read_text())["format"] == RELEASE
+        )
 
 
 def test_a_new_run_accepts_no_other_reading(tmp_path):

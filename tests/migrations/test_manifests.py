@@ -7,6 +7,7 @@ import pytest
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.migrations import upgraded
+from dfl_unlearn.migrations.release import RELEASE
 
 OLD = {
     "format": 4,
@@ -35,8 +36,15 @@ TABLE = {"dataset": "table", "partition": "iid"}
 )
 def test_the_rules_follow_from_the_entries(entries, expected):
     manifest = upgraded("manifest.json", OLD | entries)
-    assert (manifest["format"], manifest["rules"]) == (10, expected)
+    assert (manifest["format"], manifest["rules"]) == (RELEASE, expected)
     assert upgraded("manifest.json", manifest) == manifest
+
+
+def test_a_format_gets_only_the_steps_after_it():
+    stored = {"format": 10, "noise": "secret", "rules": [], "next": {"rules": []}}
+    coming = {"format": RELEASE, "rules": []}
+    expected = stored | {"format": RELEASE, "next": coming}
+    assert upgraded("manifest.json", stored) == expected
 
 
 def test_an_interrupted_commit_is_upgraded_too():
@@ -69,12 +77,12 @@ def test_a_table_keeps_the_reading_of_its_release(entries, stated, rules):
     assert not {"legacy", "legacy_cells"} & options.keys()
 
 
-@pytest.mark.parametrize("unknown", [{"format": 11}, {"rules": ["another-rule"]}])
+@pytest.mark.parametrize("unknown", [{"format": 99}, {"rules": ["another-rule"]}])
 def test_a_new_run_has_no_rules_and_a_later_one_is_refused(unknown, tmp_path):
     data = dfl.PeerData.load("gaussian-classes", peers=2)
     dfl.simulate("path", data, "logistic", rounds=1, folder=tmp_path)
     manifest = json.loads((tmp_path / "manifest.json").read_text())
-    assert (manifest["format"], manifest["rules"]) == (10, [])
+    assert (manifest["format"], manifest["rules"]) == (RELEASE, [])
     (tmp_path / "manifest.json").write_text(json.dumps(manifest | unknown))
-    with pytest.raises(StoreCorruptError, match=r"got 11|another-rule"):
+    with pytest.raises(StoreCorruptError, match=r"got 99|another-rule"):
         dfl.load_run(tmp_path)

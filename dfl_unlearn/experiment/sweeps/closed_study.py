@@ -17,7 +17,7 @@ from dfl_unlearn.experiment.sweeps.case_input_digests import (
 from dfl_unlearn.experiment.sweeps.plan import Sweep, case_tables
 from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
 from dfl_unlearn.migrations.opened.experiments import is_same_call
-from dfl_unlearn.migrations.release import LAST_TO_REPEAT, RELEASE, version_name
+from dfl_unlearn.migrations.release import RELEASE, last_to_repeat, version_name
 from dfl_unlearn.reporting.results.sweep_cases import (
     PLAN,
     Case,
@@ -35,12 +35,12 @@ def is_closed(root: Path) -> bool:
 
 def refuse_to_extend(root: Path, wish: str) -> NoReturn:
     """Refuse a call that would add to a closed study."""
-    version = version_name(read_sweep_plan(root)["algorithms"])
+    release = read_sweep_plan(root)["algorithms"]
     raise ConfigMismatchError(
         f"{root}: must have been begun by the present algorithms to {wish}, got a "
-        f"sweep of version {version}; run this call in a new folder, and read the "
-        "stored results with BenchmarkResult.of(folder) or dfl-unlearn report, or use "
-        f"version {LAST_TO_REPEAT}"
+        f"sweep of version {version_name(release)}; run this call in a new folder, and "
+        "read the stored results with BenchmarkResult.of(folder) or dfl-unlearn "
+        f"report, or use version {last_to_repeat(release)}"
     )
 
 

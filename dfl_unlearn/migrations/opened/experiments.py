@@ -14,7 +14,7 @@ from dfl_unlearn.migrations.data_options import (
     table_options,
 )
 from dfl_unlearn.migrations.manifests import with_present_kernel
-from dfl_unlearn.migrations.release import RELEASE
+from dfl_unlearn.migrations.release import FIRST_COMMON
 from dfl_unlearn.migrations.settings import (
     Owners,
     inherited,
@@ -23,6 +23,7 @@ from dfl_unlearn.migrations.settings import (
     restated,
     stored_defaults,
 )
+from dfl_unlearn.migrations.steps import Steps
 from dfl_unlearn.simulation.registry_by_key import REGISTRY_BY_KEY
 
 _OWNERS: Owners = {
@@ -39,8 +40,10 @@ Defaults = Callable[[Table, str], dict[str, Any]]
 
 def upgraded_experiment(stored: Table) -> dict[str, Any]:
     """Return a run's ``config.json`` or ``config.toml`` in the present format."""
-    if stored.get("format", 1) != 1:
-        return dict(stored)
+    return Steps(to={10: _experiment_to_10}, earlier=(None, 1))(dict(stored))
+
+
+def _experiment_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     found, is_first = dict(stored), "format" not in stored
     graph, data = found.get("topology"), found.get("data")
     if isinstance(graph, dict) and "directed" in graph:  # a graph file
@@ -49,7 +52,7 @@ def upgraded_experiment(stored: Table) -> dict[str, Any]:
         found["data"] = _data_section(data, is_first)
     if isinstance(found.get("training"), dict):
         found["training"] = with_present_kernel(found["training"])
-    return {**restated(found, "", _OWNERS, is_first=is_first), "format": RELEASE}
+    return dict(restated(found, "", _OWNERS, is_first=is_first))
 
 
 def _data_section(data: dict[str, Any], is_first: bool) -> dict[str, Any]:
@@ -72,10 +75,13 @@ def is_same_call(stated: Table, stored: Table, release: int) -> bool:
     given by its name has the defaults of its preset.
     """
     for by_name in (True, False):
-        now = _settings(stated, partial(_defaults_now, by_name=by_name), True)
-        then = _settings(
-            stored, partial(_defaults_then, release, by_name=by_name), False
-        )
+        present = partial(_defaults_now, by_name=by_name)
+        now = _settings(stated, present, True)
+        if release >= FIRST_COMMON:  # no default has changed since
+            then = _settings(stored, present, True)
+        else:
+            former = partial(_defaults_then, release, by_name=by_name)
+            then = _settings(stored, former, False)
         absent = None, True
         pairs = ((now.get(key, absent), then.get(key, absent)) for key in now | then)
         if all(

@@ -86,8 +86,8 @@ def test_a_folder_without_a_sweep_is_named(tmp_path):
 
 
 def test_another_format_is_refused(root):
-    change(root, format=11)
-    with pytest.raises(UnsupportedFormatError, match="have a format up to 10, got 11"):
+    change(root, format=99)
+    with pytest.raises(UnsupportedFormatError, match="have a format up to 11, got 99"):
         SweepView.open(root)
 
 
