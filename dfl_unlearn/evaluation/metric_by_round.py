@@ -67,6 +67,7 @@ def metric_by_round(
             outcome.protocol,
             ledger,
             statistics=outcome.statistics,
+            branch=outcome.branch,
         )
     params = outcome.state.params
     if (repeated.state.params - params).norm() > _TOLERANCE * params.norm():

@@ -17,6 +17,8 @@ from dfl_unlearn.migrations.steps import Steps
 
 UNSTATED_READING = "unstated_reading"
 """Marks, in ``info``, a run whose data may have been read by rules that it omits."""
+REVEALING_KEYS = "revealing_keys"
+"""Marks, in ``info``, a run whose attempts' keys may cover a table's statistics."""
 
 _TABLES = ("table", "builtin-table")
 _MODULES_OF_0_2 = (
@@ -58,12 +60,37 @@ def _manifest_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     return manifest
 
 
+def _manifest_to_11(stored: dict[str, Any]) -> dict[str, Any]:
+    # Without this entry, the next erasure rewrites all files, and makes them private.
+    manifest = {key: x for key, x in stored.items() if key != "erased_state"}
+    statistics = stored["data"].get("statistics", {})
+    if statistics.get("source") in ("test", "train"):
+        manifest["info"] = stored["info"] | {REVEALING_KEYS: True}
+    if "committed" in stored:
+        has_withdrawn = "withdrawn" in statistics
+        manifest["committed"] = [
+            _with_rescaling(entry, has_withdrawn) for entry in stored["committed"]
+        ]
+    return manifest
+
+
+def _with_rescaling(committed: dict[str, Any], has_withdrawn: bool) -> dict[str, Any]:
+    """State whether a committed request has changed a table's means or deviations."""
+    # Any protocol withdrew the test samples of a class, but only retraining rescaled.
+    may_rescale = not has_withdrawn or "retrain" in committed["at"]
+    if "statistics" in committed and may_rescale:
+        return committed | {"statistics": "rescaled"}
+    return committed
+
+
 def _checkpoint_to_10(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's manifest, whose settings must equal those of its run."""
     return stored | {"training": _training(stored["training"])}
 
 
-_MANIFEST = Steps(to={10: _manifest_to_10}, earlier=range(1, FIRST_COMMON))
+_MANIFEST = Steps(
+    to={10: _manifest_to_10, 11: _manifest_to_11}, earlier=range(1, FIRST_COMMON)
+)
 upgraded_checkpoint = Steps(to={10: _checkpoint_to_10}, earlier=(1,))
 
 

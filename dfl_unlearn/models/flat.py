@@ -141,6 +141,10 @@ class LabelledSamples(Protocol):
 Batch = tuple[Tensor, Tensor] | LabelledSamples
 
 
+class Code:
+    """Stands for the module and the loss of a model, and of its shallow copies."""
+
+
 class FlatModel:
     """A model as pure functions of a flat parameter vector.
 
@@ -189,6 +193,7 @@ class FlatModel:
             1), ``squared-error`` (``(z - y)^2 / 2``) or ``custom``.
         recipe: The zoo's name and arguments, from which a stored run rebuilds the
             model; None for custom modules.
+        code: An object that only models with this very module and loss share.
         structure: The layers, if the module is a stack of linear layers and ReLUs with
             a built-in loss; else None.
         is_plain_cnn: Whether convolutions with max-pooling precede such layers.
@@ -270,6 +275,7 @@ class FlatModel:
         validate.number(l2=l2, at_least=0)
         validate.one_of(get_args(BatchNorm), batch_norm=batch_norm)
         self.loss_name: LossName
+        self.code = Code()
         self.loss_name, self._loss = resolve_loss(loss)
         self._averages_labels = callable(loss)  # as torch's losses do
         if self._loss is None and getattr(loss, "ignore_index", -100) != -100:

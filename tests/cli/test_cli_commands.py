@@ -588,3 +588,16 @@ def test_the_demo_as_json_and_its_outcomes_in_the_order_they_were_made(
     read = load_outcomes(load_run(tmp_path / "demo"))
     assert [o.protocol_name for o in read] == names
     assert document["digest"] == read[0].run.digest
+
+
+def test_the_ledger_as_json_gives_a_heuristic_account_no_epsilon(tmp_path, capsys):
+    data = dfl.PeerData.load("gaussian-classes", peers=3)
+    run = dfl.simulate("ring", data, "logistic", rounds=6, folder=tmp_path / "run")
+    for protocol in ("wu2026", "newton-fisher"):
+        dfl.unlearn(run, dfl.ForgetRequest.samples(1, [0]), protocol, folder=run.folder)
+    assert call("ledger", run.folder, "--json") == 0
+    books = json.loads(capsys.readouterr().out)
+    heuristic, certified = books["r0.wu2026"][0], books["r0.newton-fisher"][0]
+    assert (heuristic["epsilon"], certified["nominal_epsilon"]) == (None, None)
+    assert heuristic["nominal_epsilon"] == pytest.approx(1, abs=1e-3)
+    assert certified["epsilon"] == pytest.approx(1, abs=1e-3)

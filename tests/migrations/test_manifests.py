@@ -41,10 +41,10 @@ def test_the_rules_follow_from_the_entries(entries, expected):
 
 
 def test_a_format_gets_only_the_steps_after_it():
-    stored = {"format": 10, "noise": "secret", "rules": [], "next": {"rules": []}}
-    coming = {"format": RELEASE, "rules": []}
-    expected = stored | {"format": RELEASE, "next": coming}
-    assert upgraded("manifest.json", stored) == expected
+    entries = {"noise": "secret", "rules": [], "data": {}}
+    found = upgraded("manifest.json", entries | {"format": 10, "next": entries})
+    expected = entries | {"format": RELEASE}
+    assert found == expected | {"next": expected}
 
 
 def test_an_interrupted_commit_is_upgraded_too():

@@ -137,7 +137,7 @@ class ChecksummedLog:
     def sync(self) -> None:
         """Make all records durable."""
         if self.place.exists():
-            append_line(self.place, b"", durable=True)
+            append_line(self.place, b"", durable=True, private=self._private)
 
     def records(self) -> Iterator[dict[str, Any]]:
         """Iterate over the records, verifying each checksum.

@@ -130,10 +130,13 @@ def _as_json(row: "LedgerRow", roster: "Roster | None") -> dict[str, object]:
     """Return an account with ids that ``--owner`` takes, and with the peers' names."""
     from dfl_unlearn.accounting.ledger.account_names import named_row
 
+    epsilons: dict[str, object] = {"nominal_epsilon": None}
+    if row.is_nominal:
+        epsilons = {"epsilon": None, "nominal_epsilon": row.epsilon}
     if roster is None:
-        return asdict(row)
+        return asdict(row) | epsilons
     named = named_row(row, roster)
-    ids = asdict(named if roster.has_integer_names else row)
+    ids = asdict(named if roster.has_integer_names else row) | epsilons
     return ids | {"owner_name": named.owner, "observer_name": named.observer}
 
 

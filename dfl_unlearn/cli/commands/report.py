@@ -98,7 +98,7 @@ def write_flower_app_report(
         if kind in FORMATS:
             for name in APP_PLOTS:
                 picture = render(plot(view, name), kind)
-                place.write_bytes(f"figures/{name}.{kind}", picture)
+                place.write_bytes(f"figures/{name}.{kind}", picture, private=False)
         else:
             animate(view, place.path(f"figures/influence.{kind}"))
     return write_report(view, out or place.path("report.html"))

@@ -190,9 +190,11 @@ def dataset_from_dataframes(
             dates="unchecked-cells" in _rules,
             categories=columns.categories,
         )
+        encoded = dict.fromkeys(name for name, value in meaning if value is not None)
         fitted = replace(
             fitted,
             inputs=meaning,
+            undeclared=tuple(x for x in encoded if x not in (columns.categories or ())),
             labels=tuple(columns.labels),
             impute=missing == "impute",
         )

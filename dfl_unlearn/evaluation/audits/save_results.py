@@ -21,9 +21,7 @@ def save_audit(outcome: Outcome, audit: AuditResult) -> Path:
     """Write an audit atomically, replacing an earlier one of the same test."""
     folder, place = _outcome_location(outcome)
     check_destination(outcome.run, folder.root)
-    return folder.write_text(
-        f"{place}/{_FILES[audit.test]}", audit.to_json(), private=True
-    )
+    return folder.write_text(f"{place}/{_FILES[audit.test]}", audit.to_json())
 
 
 def load_audits(run: TrainedRun) -> list[tuple[Outcome, AuditResult]]:

@@ -244,10 +244,10 @@ class ResultsTable:
         return path
 
     def _to_csv_and_parquet(self, csv: Path, parquet: Path) -> None:
-        """Write CSV and Parquet in a single pass over the rows."""
+        """Write a run folder's private CSV and Parquet in one pass over the rows."""
         cells = self._cells(self.columns)
-        write_file(csv, _csv_bytes(cells))
-        write_file(parquet, _parquet_bytes(cells))
+        write_file(csv, _csv_bytes(cells), private=True)
+        write_file(parquet, _parquet_bytes(cells), private=True)
 
     def summary(self) -> tuple[Summary, ...]:
         """Summarize each metric and set of every case, protocol and request.

@@ -60,6 +60,7 @@ def repeat_protocol(outcome: Outcome, run: TrainedRun) -> Outcome:
         protocol=outcome.protocol,
         chosen=outcome.chosen,
         statistics=None,
+        branch=outcome.branch,
         origin=None,
     )
     return repeat_request(
@@ -90,5 +91,6 @@ def repeat_request(run: TrainedRun, applied: RepeatableRequest, key: str) -> Out
             ledger,
             statistics=applied.statistics,
             chosen=applied.chosen,
+            branch=applied.branch,
         )
     return replace(outcome, attempt=key)

@@ -59,6 +59,8 @@ def _can_replace(row: Row, retrained: Row) -> bool:
     is_complete = not row.reason and all(x.status == "complete" for x in row.attempts)
     if not is_complete or row.statement.look not in ("certified", "exact"):
         return False
+    if any(attempt.ends_privacy for attempt in row.attempts):
+        return False
     if row.match and row.match.verdict != "yes":
         return False
     own, goal = row.scores, retrained.scores

@@ -101,6 +101,11 @@ class Attempt:
         return replace(self, refutation=reason) if reason else self
 
     @property
+    def ends_privacy(self) -> bool:
+        """Whether it makes the finite epsilon of the retained samples infinite."""
+        return self.retained_epsilon == math.inf != self.epsilon_before
+
+    @property
     def version_suffix(self) -> str:
         """What its ``name`` ends with if another algorithm has that name too."""
         return f" ({version_name(self.algorithm)})"

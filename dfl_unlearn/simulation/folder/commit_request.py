@@ -150,12 +150,12 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     # The ledger comes first, so that no later crash can refund spent privacy budget.
     _copy_ledger(folder, at, after)
     for rel, content in coming[_PLAN]["add"].items():
-        folder.write_bytes(rel, b64decode(content), private=True)
+        folder.write_bytes(rel, b64decode(content))
     _copy_state(folder, at, after)
     folder.remove_leftovers()  # may hold states, too
     sums = sketch(folder.read_tensors(FINAL)["params"]).tolist()
     summary = {"format": 1, "state": after["state"], "sums": sums}
-    folder.write_json(f"{at}/{SKETCH}", summary, private=True)
+    folder.write_json(f"{at}/{SKETCH}", summary)
     if remove := coming[_PLAN]["remove"]:
         _unlink(folder, [folder.path(rel) for rel in remove])
     own = folder.read_json(f"{at}/outcome.json")["reference"]
@@ -257,7 +257,7 @@ def _copy_ledger(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
     PrivacyLedger.load(place, expected_head=(int(seq), str(digest)))
     charged = place.read_bytes()
     if folder.read_bytes(LEDGER) != charged:
-        folder.write_bytes(LEDGER, charged, private=True)
+        folder.write_bytes(LEDGER, charged)
 
 
 def _copy_personal_state(folder: RunFolder, source: str, digest: str | None) -> None:
@@ -300,13 +300,13 @@ def _add_kept_files_to_certificate(folder: RunFolder, at: str, files: int) -> No
     text = folder.read_text(rel)
     known, evidence = Certificate.from_json(text), evidence_in_certificate(text)
     if evidence is not None:  # the rewritten certificate will lack it
-        folder.write_text(f"{at}/evidence.json", evidence.to_json(), private=True)
+        folder.write_text(f"{at}/evidence.json", evidence.to_json())
     kept = [f"{KEPT} {files} files"] if files else []
     settled = with_folder_exposure(known, NOT_ERASED, *kept)
     if files and known.status in CLAIMED:
         reasons = tuple(dict.fromkeys((*known.reasons, KEPT_STATE)))
         settled = replace(settled, status="certified_conditional", reasons=reasons)
-    folder.write_text(rel, settled.to_json())
+    folder.write_text(rel, settled.to_json(), private=False)
 
 
 def _remove_with_checkpoints(folder: RunFolder, files: list[Path]) -> None:

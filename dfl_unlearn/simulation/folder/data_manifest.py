@@ -55,6 +55,7 @@ from dfl_unlearn.simulation.folder.manifest_entries import (
     COUNTED,
     DEFAULTS,
     INPUTS,
+    RESCALED,
     RETAINED,
     STATISTICS,
 )
@@ -111,11 +112,8 @@ def with_stored_statistics(data: PeerData, known: Mapping[str, Any]) -> PeerData
 def mark_rescaled(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
     """Record in a table's data that a committed request changed its statistics."""
     table = data.preprocessing
-    attempts = [x["at"] for x in manifest.get("committed", ()) if STATISTICS in x]
-    if table is None or not attempts:
-        return data
-    # Any protocol withdraws the test samples of a class, but only retraining rescales.
-    if table.withdrawn and not any("retrain" in attempt for attempt in attempts):
+    changes = [entry.get(STATISTICS) for entry in manifest.get("committed", ())]
+    if table is None or RESCALED not in changes:
         return data
     return replace(data, preprocessing=replace(table, rescaled=True))
 

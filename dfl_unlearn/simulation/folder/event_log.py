@@ -52,7 +52,8 @@ class FolderLogHandler(logging.Handler):
         )
         with suppress(StoreWriteError, OSError, UnicodeError):
             start = b"" if self._clean else self._newline_if_unterminated()
-            append_line(self._place, start + line.encode() + b"\n", durable=False)
+            content = start + line.encode() + b"\n"
+            append_line(self._place, content, durable=False, private=True)
             self._clean = True
 
     def detach(self) -> None:

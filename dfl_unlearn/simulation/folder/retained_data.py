@@ -141,7 +141,7 @@ def store_retained_entry(
     """Write the files of ``retained_entry`` and return the entry."""
     entry, files = retained_entry(known, data, held)
     for rel, content in files.items():
-        folder.write_bytes(rel, content, private=True)
+        folder.write_bytes(rel, content)
     return entry
 
 

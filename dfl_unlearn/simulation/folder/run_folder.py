@@ -75,7 +75,8 @@ class RunFolder:
     """A folder owned by one run; all writes are confined to it.
 
     ``root`` is its absolute path, without links. Methods take paths relative to it,
-    with ``/`` as separator. A ``private`` file is readable by the owner only.
+    with ``/`` as separator. A file is ``private``, which is readable by the owner
+    only, unless it is known to hold no value or digest of any sample.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -113,7 +114,7 @@ class RunFolder:
         self._lock: int | None = None
         self._guarded = True
         self._depth = 0
-        self._results = ChecksummedLog(self.path(_RESULTS), self.locked)
+        self._results = ChecksummedLog(self.path(_RESULTS), self.locked, private=True)
         self._unsynced = 0
         self._twin: Path | None = None
 
@@ -229,7 +230,7 @@ class RunFolder:
     # --- atomic files ----------------------------------------------------------
 
     def write_bytes(
-        self, rel: str, data: bytes | memoryview, *, private: bool = False
+        self, rel: str, data: bytes | memoryview, *, private: bool = True
     ) -> Path:
         """Write a file atomically, creating missing directories; return its path."""
         place = self.path(rel)
@@ -252,7 +253,7 @@ class RunFolder:
                 "folder is incomplete, repeat the run"
             ) from error
 
-    def write_text(self, rel: str, text: str, *, private: bool = False) -> Path:
+    def write_text(self, rel: str, text: str, *, private: bool = True) -> Path:
         """Write UTF-8 text; see ``write_bytes``."""
         return self.write_bytes(rel, text.encode(), private=private)
 
@@ -270,7 +271,7 @@ class RunFolder:
                 f" at offset {error.start}; the file is damaged, repeat the run"
             ) from error
 
-    def write_json(self, rel: str, value: object, *, private: bool = False) -> Path:
+    def write_json(self, rel: str, value: object, *, private: bool = True) -> Path:
         """Write JSON with sorted keys, so that equal values give equal files.
 
         ``value`` may hold dictionaries with string keys, lists, strings, finite
@@ -311,7 +312,7 @@ class RunFolder:
             make_folder(place.parent)
             if hard_link_identical_file(place, data, source=self._twin / rel):
                 return place
-        return self.write_bytes(rel, data, private=True)
+        return self.write_bytes(rel, data)
 
     def read_tensors(
         self, rel: str, *, expected: Mapping[str, TensorForm] | None = None

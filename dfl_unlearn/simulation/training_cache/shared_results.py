@@ -82,7 +82,7 @@ def _write(folder: RunFolder, at: str, solution: Solution, seconds: float) -> No
     entry["digest"] = _digest(at, solution, seconds)
     with together():
         folder.write_tensors(f"{at}.safetensors", solution[0])
-        folder.write_json(f"{at}.json", entry, private=True)
+        folder.write_json(f"{at}.json", entry)
 
 
 def _read(folder: RunFolder, at: str) -> tuple[Solution, float] | None:

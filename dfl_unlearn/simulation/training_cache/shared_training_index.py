@@ -56,7 +56,7 @@ class TrainingIndex:
         """
         place = self._sweep_folder.path(f"{INDEX}/{key}/lock")
         with writing(place):
-            place.parent.mkdir(parents=True, exist_ok=True)
+            _make_entry_folder(place.parent)
             handle = open_file(place, os.O_RDWR | os.O_CREAT)
         try:
             while True:
@@ -87,7 +87,7 @@ class TrainingIndex:
         place = self._entry_path(key, case)
         text = to_json(place.name, {"format": FORMAT, "digest": digest})
         with writing(place):  # only a hint, so not worth an fsync
-            place.parent.mkdir(parents=True, exist_ok=True)
+            _make_entry_folder(place.parent)
             place.unlink(missing_ok=True)
             create_new_file(place, text.encode(), durable=False)
 
@@ -101,6 +101,12 @@ class TrainingIndex:
     @cached_property
     def _sweep_folder(self) -> RunFolder:
         return RunFolder(Path(self.cases).parent)
+
+
+def _make_entry_folder(place: Path) -> None:
+    """Create a key's folder in a private index, since the key covers the samples."""
+    place.parent.mkdir(mode=0o700, exist_ok=True)
+    place.mkdir(exist_ok=True)
 
 
 def sibling_case_folders(cases: Path) -> list[str]:

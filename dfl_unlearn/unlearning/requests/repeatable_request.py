@@ -26,6 +26,7 @@ class RepeatableRequest:
     protocol: Any
     chosen: Mapping[str, Any]
     statistics: Mapping[str, Any] | None
+    branch: str
     origin: TrainedRun | None
 
 

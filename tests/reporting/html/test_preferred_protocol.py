@@ -1,3 +1,4 @@
+import math
 import re
 
 import pytest
@@ -5,6 +6,7 @@ from results.handmade import certificate
 from results.made_sweep import claimed, make_sweep, row
 from results.sweep_samples import NEWTON, TUNE, WALK
 
+import dfl_unlearn as dfl
 from dfl_unlearn.reporting.report import report_page
 
 # Each protocol's test accuracy, attack success rate and gradients.
@@ -73,3 +75,14 @@ def test_nothing_is_advised_if_retraining_is_the_cheapest(tmp_path):
 
 def test_nothing_is_advised_if_the_settings_disagree(tmp_path):
     assert not preferred(tmp_path, {}, {"rr-du": (0.9, 0.0, 100)})
+
+
+def test_a_protocol_that_ends_privacy_is_not_preferred(tmp_path):
+    data = dfl.PeerData.load("digits", peers=4)
+    trainer = dfl.DpGossip(epsilon=3)
+    run = dfl.simulate("ring", data, "logistic", trainer=trainer, seed=0)
+    request = dfl.ForgetRequest.whole_peer(3)
+    result = dfl.compare(run, request, ["retrain", "rr-du"])
+    assert result["rr-du"].privacy.epsilon == math.inf
+    page = result.write_report(tmp_path / "report.html").read_text()
+    assert "<b>Prefer" not in page

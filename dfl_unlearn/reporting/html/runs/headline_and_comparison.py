@@ -83,6 +83,7 @@ def _setup_line(view: ResultsView) -> Html:
         f"{kind} with {run.model.num_parameters:,} parameters",
         f"{run.config.rounds:,} round{'s' * (run.config.rounds != 1)}",
         f"private training: {privacy}" if (privacy := run.privacy) else "",
+        "the scores and figures of this report are not private" if privacy else "",
     )
     return h.tag("p", " · ".join(filter(None, facts)), class_="soft small")
 
