@@ -13,10 +13,10 @@ from dfl_unlearn.accounting.ledger.entries import START, decode_entry, encode_en
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.migrations.manifests import REVEALING_KEYS
 from dfl_unlearn.rng import RngTree, new_secret
-from dfl_unlearn.simulation.folder.commit_request import LEDGER
 from dfl_unlearn.simulation.folder.manifest_entries import write_manifest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
+LEDGER = "ledger.jsonl"
 _OF_THE_REQUEST = 8  # the first digits of a key cover only the request's positions
 
 
