@@ -28,6 +28,7 @@ sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 sys.path.append(str(HERE.parent / "experiments"))
 
 from dfl_unlearn import rng  # noqa: E402  (NumPy must see the settings above)
+from dfl_unlearn.simulation.training import noise_branches  # noqa: E402
 
 pytest_plugins = ["small_defaults"]
 
@@ -57,6 +58,29 @@ WITH_FSYNC = {
 # no test depends on chance. The fixture ``fresh_secrets`` restores the real source.
 REAL_SECRETS = rng.secrets
 rng.secrets = SimpleNamespace(token_bytes=lambda count: bytes(range(count)))
+
+# Nor does its noise depend on the processor, whose rounding would name a branch.
+REAL_DIGESTS = {
+    name: getattr(noise_branches, name)
+    for name in (
+        "tensors_digest",
+        "personal_digest",
+        "_samples_digest",
+        "_code_and_rounding",
+    )
+}
+
+
+def computed_but_unused(digest):
+    def blank(values):
+        digest(values)
+        return ""
+
+    return blank
+
+
+for _name, _digest in REAL_DIGESTS.items():
+    setattr(noise_branches, _name, computed_but_unused(_digest))
 
 gc.set_threshold(20_000)  # collecting the tests makes many objects and little garbage
 
@@ -179,6 +203,8 @@ def no_waiting_for_the_disk(request):
 def fresh_secrets(monkeypatch):
     """Give every run without a seed a secret of its own, as outside the tests."""
     monkeypatch.setattr(rng, "secrets", REAL_SECRETS)
+    for name, digest in REAL_DIGESTS.items():
+        monkeypatch.setattr(noise_branches, name, digest)
 
 
 @pytest.fixture

@@ -49,14 +49,14 @@ def check(run, peer, reasons):
 
 def test_heart_disease_by_hospital():
     data = PeerData.from_table(find("heart/heart.csv"), "disease", peer="hospital")
-    check(simulate("ring", data, "logistic"), "va", ("scale of the features: assumed",))
+    check(simulate("ring", data, "logistic"), "va", ())
 
 
 @pytest.mark.slow
 def test_adult_by_kind_of_employer():
     table = pd.read_csv(find("adult/adult.data.gz"), header=None, skipinitialspace=True)
     data = PeerData.from_table(table, 14, peer=1, one_hot=True)
-    reasons = "columns for texts: assumed", "scale of the features: assumed"
+    reasons = ("columns for texts: assumed",)
     check(simulate("ring", data, "logistic"), "Federal-gov", reasons)
 
 

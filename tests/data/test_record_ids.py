@@ -122,8 +122,9 @@ def test_copies_of_forgotten_samples_without_ids_do_not_join(tmp_path):
     assert run.data.retained.tolist() == [0, 9, 11, 16, 2, 4]
     run = commit_outcome(unlearn(run, ForgetRequest.samples(2, [0]), "retrain"))
     first, second = run.erase().receipt.split("\n- r1")
-    assert "Not covered: the samples that peers 4, 5 brought" in first
-    assert "a later join" not in second
+    assert "no later join has brought the forgotten samples back" in first
+    assert "peers 4, 5 joined" in first
+    assert "later join" not in second
 
 
 def test_numbers_that_count_joined_samples_are_pointed_out():

@@ -145,7 +145,7 @@ def test_a_receipt_covers_a_request_only_if_its_rows_left_the_rate_alone(
     assert line.endswith(
         "exact, by retrain" if protocol == "retrain" else "(exact)"
     ) != (chose_the_rate)
-    assert line.endswith(RATE) == (chose_the_rate and protocol == "retrain")
+    assert line.endswith(RATE) == (chose_the_rate and protocol != "fine-tune")
 
 
 def test_a_rate_that_earlier_rows_chose_conditions_the_next_rescaling(monkeypatch):

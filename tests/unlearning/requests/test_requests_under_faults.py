@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from faulty_runs import DATA, asked, network, plan_of, ring
-from noises import noise_of
+from noises import noise_of, share_noise
 from safetensors.torch import load_file
 
 from dfl_unlearn import (
@@ -307,7 +307,8 @@ def one_noise(monkeypatch):
         [Delay(probabilities=(0.5, 0.3, 0.2)), MessageLoss(p=0.1), Duplicate(p=0.5)],
     ],
 )
-def test_lost_late_doubled_and_reordered_messages_change_no_bit(models):
+def test_lost_late_doubled_and_reordered_messages_change_no_bit(models, monkeypatch):
+    share_noise(monkeypatch)
     clean = ring(6, FaultPlan())
     config = replace(clean.config, faults=FaultPlan(models=tuple(models)))
     protocol = NewtonFisher(recovery_rounds=0)
@@ -323,7 +324,8 @@ def test_lost_late_doubled_and_reordered_messages_change_no_bit(models):
 
 
 @pytest.mark.usefixtures("one_noise")
-def test_doubled_and_reordered_messages_change_no_bit_of_recovery():
+def test_doubled_and_reordered_messages_change_no_bit_of_recovery(monkeypatch):
+    share_noise(monkeypatch)
     clean = ring(6, FaultPlan())
     plan = FaultPlan(models=(Duplicate(p=0.5), Reorder(p=0.5)))
     there = unlearn(clean, asked(), NewtonFisher(recovery_rounds=3))

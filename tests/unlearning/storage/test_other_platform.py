@@ -282,7 +282,8 @@ def test_an_interrupted_attempt_sends_its_stored_release(tmp_path):
 
 def test_a_repeated_attempt_sends_the_first_one_s_release(tmp_path):
     with elsewhere():
-        first = unlearn(trained(tmp_path), REQUEST, "newton-fisher", folder=tmp_path)
+        run = trained(tmp_path, replace(CONFIG, seed=0))  # a secret would branch
+        first = unlearn(run, REQUEST, "newton-fisher", folder=tmp_path)
     again = continued(tmp_path)
     assert again.ledger.path != first.ledger.path
     assert torch.equal(again.state.params, first.state.params)

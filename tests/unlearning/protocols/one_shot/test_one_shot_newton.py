@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from minimizer import exact_minimizer
+from noises import share_noise
 from torch import nn
 
 from dfl_unlearn import (
@@ -161,7 +162,8 @@ def test_the_request_reads_no_retained_sample_and_sends_n_minus_1_messages(model
 
 
 @every_model
-def test_missing_statistics_are_computed_as_training_would_have(model):
+def test_missing_statistics_are_computed_as_training_would_have(model, monkeypatch):
+    share_noise(monkeypatch)
     run = trained(model)
     bare = run.replaced(personal={}, info={})
     stored, late = unlearn(run, SAMPLES, LOOSE), unlearn(bare, SAMPLES, LOOSE)
