@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.opacus_import import load_opacus
+from dfl_unlearn.accounting.ledger.composition import most_exposed
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
@@ -55,7 +56,8 @@ def second_opinion(ledger: PrivacyLedger, delta: float = 1e-5) -> SecondOpinion:
 
     For 1,000 rounds with sampling rate 0.01, noise multiplier 1.1 and delta = 1e-5, the
     ledger gives 1.71 and Opacus 1.53. The second value covers only one direction of the
-    neighbouring relation, so certificates never use it.
+    neighbouring relation, so certificates never use it. If some peers have taken more
+    steps than others, both values are those of the most exposed peer.
 
     Args:
         ledger: The ledger of a run trained with ``dp-gossip``, ``run.ledger``.
@@ -77,9 +79,8 @@ def second_opinion(ledger: PrivacyLedger, delta: float = 1e-5) -> SecondOpinion:
     """
     validate.of_type(PrivacyLedger, why="e.g. run.ledger", ledger=ledger)
     validate.number(delta=delta, above=0, below=1, error=InvalidPrivacyParameterError)
-    charged = [
-        e.mechanism for e in ledger.entries if e.owner == EVERYONE and e.noise_drawn
-    ]
+    entries = [e for e in ledger.entries if e.owner == EVERYONE and e.noise_drawn]
+    charged = [entry.mechanism for entry in most_exposed(entries, delta)]
     sampled = [each for each in charged if isinstance(each, SampledGaussianMechanism)]
     if not sampled or sampled != charged:
         raise InvalidArgumentError(
