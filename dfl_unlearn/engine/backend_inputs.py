@@ -21,7 +21,8 @@ class EngineSetup:
 
     ``schedule`` is the topology of every round without faults. The network clock, which
     indexes faults, is ``ahead`` rounds ahead of the training round. ``draws`` overrides
-    the faults drawn from ``config.faults``.
+    the faults drawn from ``config.faults``. If it keeps all peers down but those that
+    ``among`` marks, the inline backend computes only these.
     """
 
     schedule: TopologySchedule
@@ -31,10 +32,12 @@ class EngineSetup:
     rng: RngTree
     ahead: int = 0
     draws: FaultRealization | None = None
+    among: NDArray[np.bool_] | None = None
 
     def participants(self, t: int) -> NDArray[np.bool_]:
         """Return the mask of the peers that train in round t, unless they are down."""
-        return round_participants(self.config.trainer, self.rng, self.data.n, t)
+        drawn = round_participants(self.config.trainer, self.rng, self.data.n, t)
+        return drawn if self.among is None else drawn & self.among
 
     def called(self, peer: int) -> str:
         """Name a peer in a message."""

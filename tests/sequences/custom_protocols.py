@@ -60,7 +60,23 @@ class ClipAndTrain:
         return peers.outcome()
 
 
+@dataclass(frozen=True, kw_only=True)
+class RepairNearby:
+    hops: int = 1
+    rounds: int = 2
+
+    def unlearn(self, run, request, rng):
+        peers = ProtocolContext(self, run, request)
+        ball, models = peers.within(self.hops), peers.models
+        for peer, heard in peers.exchange(models, among=ball).items():
+            models[peer] = torch.stack([models[peer], *heard.values()]).mean(0)
+        peers.adopt(models)
+        peers.train(self.rounds, among=ball)
+        return peers.outcome()
+
+
 CUSTOM = {
+    "repair-nearby": RepairNearby,
     "only-train": JustTrain,
     "ascend-then-gossip": AscendAndGossip,
     "clip-and-train": ClipAndTrain,

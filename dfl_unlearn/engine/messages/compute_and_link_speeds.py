@@ -97,7 +97,7 @@ class PeerSpeeds:
         ways: Floats = sent[links.sources] + ends
         return ways
 
-    def server_transit_times(self, peers: Index, nbytes: float) -> Floats:
+    def server_transit_times(self, peers: Index, nbytes: float | Index) -> Floats:
         """Return the transit time between each given peer and a server."""
         return 2 * self.access_s[peers] + nbytes / self.bytes_per_s[peers]
 

@@ -43,7 +43,8 @@ class Inline(InProcessBackend):
         self._faults = TrainingFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, ShardLinks] | None = None
         with deterministic_device(self._device):
-            self._shard = Shard(LocalWork(data, setup.model, config, setup.rng), config)
+            work = LocalWork(data, setup.model, config, setup.rng)
+            self._shard = Shard(work, config, setup.among)
             self._shard.load(
                 self._links(state.round), state.params, state.slots, state.round
             )
