@@ -33,6 +33,7 @@ SAYS = {
     "sweep_for_a_paper": r"(shrink +\*?\d[^\n]* ± .*){2}(fisher[^\n]*certified.*){2}",
     "network_over_time": r"100 rounds.*peer 0: 0\.9.*round 51.*equal models: True",
     "own_protocol": r"shrink +\d",
+    "local_repair": r"local-repair +30,045 .*topology +grid +ring +small-world",
     "own_metric": r"confidence +.*\d",
     "resume_a_run": r"round 70.*bitwise identical: True.*300 rounds",
     "cluster": r"bitwise identical: True",
