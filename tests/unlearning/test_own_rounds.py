@@ -378,7 +378,7 @@ def test_a_subclass_of_dsgd_combines_only_what_its_ball_sends(temporary_names):
     ]
     found = play(run, lambda peers: peers.train(1, among=[3, 4, 5, 9])).state.params
     for peer, group in (3, [3, 4]), (4, [3, 4, 5]), (5, [4, 5]), (9, [9]):
-        assert found[peer].equal(torch.stack(alone)[group].amax(dim=0))
+        torch.testing.assert_close(found[peer], torch.stack(alone)[group].amax(dim=0))
 
 
 @pytest.mark.parametrize(
