@@ -18,6 +18,9 @@ from dfl_unlearn.data.target_units import original_targets
 if TYPE_CHECKING:
     from dfl_unlearn.data.peer_data import PeerData
 
+CLASSES = "number of classes"
+"""Name of the assumption that the size of the model reveals no label."""
+
 
 def classes_counted(
     data: "PeerData", gone: NDArray[np.bool_]
@@ -56,7 +59,7 @@ def classes_counted(
         return ()
     return (
         Assumption(
-            name="number of classes",
+            name=CLASSES,
             value="counted in the labels",
             source="proven",
             state="violated",
