@@ -129,7 +129,7 @@ class OwnRounds:
                 "and read heard[target][source]"
             )
         self._begin_round(state)
-        self._transport.send(*edge, kind, nbytes)
+        self._transport.send_all(kind, [edge], nbytes)
         self._last_send = edge
 
     def work(self, samples: NDArray[np.float64], peers: NDArray[np.int64]) -> None:

@@ -261,7 +261,13 @@ def test_a_value_for_one_neighbour_is_counted(topology, messages):
 
 def test_a_lost_value_is_sent_again():
     run = train(faults=dfl.FaultPlan(models=(dfl.MessageLoss(p=0.6),)))
-    outcome = scripted(run, lambda *x: [send_a_value(*x) for _ in range(8)] and None)
+
+    def send_eight(peers, *more):
+        for _ in range(8):
+            send_a_value(peers, *more)
+            peers.compute(0)  # otherwise, they would be simultaneous
+
+    outcome = scripted(run, send_eight)
     copies = [message for message in outcome.messages if message.kind == "ramp"]
     assert len(copies) > 8
     assert sum(message.arrived >= 0 for message in copies) == 8

@@ -230,6 +230,20 @@ def test_messages_of_unequal_sizes_share_their_senders_bandwidth():
     assert own.cost.simulated_seconds == pytest.approx(right, rel=1e-12)
 
 
+@pytest.mark.parametrize(
+    "push",
+    [
+        lambda peers: peers.exchange({(3, 4): torch.ones(650)}),
+        lambda peers: (peers.send(3, 4, torch.ones(650)), peers.compute({3: 0})),
+    ],
+)
+def test_one_way_messages_leave_one_after_the_other(push):
+    run = trained()
+    own = play(run, lambda peers: [push(peers) for _ in range(10)])
+    right = transit(run, 3, 4, 10 * MESSAGE)
+    assert own.cost.simulated_seconds == pytest.approx(right, rel=1e-12)
+
+
 @pytest.mark.parametrize("style", [by_rows, by_neighbours])
 def test_a_peer_sends_and_receives_through_a_server_at_its_own_speed(style):
     run = trained("server")
