@@ -81,7 +81,8 @@ def draw_recovery(
     if not measured:
         raise MissingInputError(
             "recovery: needs an outcome with a recovery curve, got none; plot the "
-            "result of unlearning a classifier, or use the plot 'comparison'"
+            "result of unlearning a classifier after its training, or use the plot "
+            "'comparison'"
         )
     shown, each = panels_in_rows(measured, metrics)
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
