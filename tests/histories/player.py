@@ -36,7 +36,7 @@ from dfl_unlearn.simulation.trained_run import state_digest
 from dfl_unlearn.unlearning.contracts import unlearners
 
 FOLDER, EXPORT = Path("run"), Path("models.safetensors")
-TIMES = re.compile(rb'(?m)Date: \S+|"seconds": ?[\d.e-]+|^  "check": .*|^\w{8} (?={)')
+TIMES = re.compile(rb'(?m)Date: \S+|seconds": ?[\d.e-]+|^  "check": .*|^\w{8} (?={)')
 """Dates and durations, and the checksums of checkpoints and lines that cover one."""
 
 
