@@ -159,10 +159,14 @@ def current_certificates(
         for position, claim in zip(positions, issued, strict=True)
     }
     current = []
+    reads_record = any(event.may_read("training record") for event in events)
     for index, claim in claims.items():
-        later = () if claim is None else later_events(events, index, claim)
-        for position, reads_behind in later:
-            assert claim is not None
+        if claim is None or not (
+            reads_record or events[index].keeps_state or claim.scope in _ONE_PEER
+        ):  # no event can change it, and asking each would take quadratic time
+            current.append(claim)
+            continue
+        for position, reads_behind in later_events(events, index, claim):
             if claim.status not in CLAIMED:
                 break
             event = events[position]
