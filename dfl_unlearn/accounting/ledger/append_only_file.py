@@ -91,6 +91,19 @@ def read_journal(path: Path) -> bytes:
         ) from error
 
 
+def with_lines_of_the_run(lines: list[bytes], path: Path) -> list[bytes]:
+    """Return the whole chain if a file holds only its last line; else ``lines``.
+
+    A commit leaves that much of ``outcomes/*/ledger.jsonl``, because the ledger of the
+    run folder then begins with the same lines.
+    """
+    if len(lines) != 1 or path.parent.parent.name != "outcomes":
+        return lines
+    place = path.parents[2] / path.name
+    whole = read_journal(place).split(b"\n") if place.is_file() else []
+    return whole[: whole.index(lines[0]) + 1] if lines[0] in whole else lines
+
+
 @contextmanager
 def _translate_write_errors(path: Path) -> Iterator[None]:
     """Convert an ``OSError`` into an error saying that nothing was released."""

@@ -1,5 +1,6 @@
 """In-memory index of ledger entries by owner, release and noise stream."""
 
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
@@ -23,6 +24,14 @@ class EntryIndex:
         self._of_owner: dict[str, list[int]] = {}
         self._of_release: dict[str, list[int]] = {}
         self._streams: dict[str, str] = {}  # noise stream -> release
+
+    def copy(self) -> EntryIndex:
+        """Return an index of the same entries that shares no later change."""
+        twin = EntryIndex()
+        twin.entries, twin._streams = [*self.entries], {**self._streams}
+        twin._of_owner = {key: [*at] for key, at in self._of_owner.items()}
+        twin._of_release = {key: [*at] for key, at in self._of_release.items()}
+        return twin
 
     @property
     def owners(self) -> tuple[str, ...]:
@@ -88,12 +97,23 @@ class EntryIndex:
             )
 
 
+Reservations = dict[tuple[str, str, tuple[str, ...]], int]
+"""The positions of unsettled entries, by release, owner and observers."""
+
+_PARSED: deque[tuple[list[bytes], EntryIndex, Reservations]] = deque(maxlen=4)
+"""The latest results: each commit reads the lines of all earlier ones again."""
+
+
 def parse_ledger_lines(lines: Sequence[bytes], name: str) -> EntryIndex:
     """Verify the hash chain of ledger lines and rebuild their entries."""
-    book = EntryIndex()
-    places: dict[tuple[str, str, tuple[str, ...]], int] = {}
-    prev = START
-    for seq, line in enumerate(lines):
+    lines = list(lines)
+    beginnings = (x for x in tuple(_PARSED) if x[0] == lines[: len(x[0])])
+    known, book, places = max(
+        beginnings, key=lambda x: len(x[0]), default=([], EntryIndex(), {})
+    )
+    book, places = book.copy(), dict(places)
+    prev = sha256(known[-1]).hexdigest() if known else START
+    for seq, line in enumerate(lines[len(known) :], start=len(known)):
         place = f"{name} line {seq + 1}"
         entry = decode_entry(line, seq, prev, place)
         prev = sha256(line).hexdigest()
@@ -119,6 +139,8 @@ def parse_ledger_lines(lines: Sequence[bytes], name: str) -> EntryIndex:
                 f"{entry.state} of {entry.release_id} without one"
             )
         book.entries[at] = settled
+    if len(lines) > len(known):
+        _PARSED.append((lines, book.copy(), places))
     return book
 
 

@@ -4,6 +4,7 @@ Such a key confirms a guess of a forgotten row, and so does every later key, whi
 covers it. They stand in the manifest and in the ledgers, which an erasure keeps.
 """
 
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import sha256
@@ -43,8 +44,9 @@ def with_renewed_keys(folder: RunFolder, manifest: Mapping[str, Any]) -> dict[st
     folder.write_bytes(LEDGER, b"".join(lines))
     for entry in manifest.get("committed", ()):
         if folder.path(rel := f"{entry['at']}/{LEDGER}").is_file():
-            # The ledger of a committed attempt is the beginning of the run's.
-            folder.write_bytes(rel, b"".join(lines[: len(_lines(folder, rel))]))
+            # The last line of a committed attempt names a beginning of the run's.
+            ends = [json.loads(line)["seq"] for line in _lines(folder, rel)[-1:]]
+            folder.write_bytes(rel, b"".join(lines[seq] for seq in ends))
     info = {key: x for key, x in manifest["info"].items() if key != REVEALING_KEYS}
     head = PrivacyLedger.load(folder.path(LEDGER)).head
     renewed |= {"info": info, "ledger": list(head)}

@@ -215,7 +215,9 @@ def _retained_epsilon(
 ) -> float | None:
     """Return the retained epsilon of a stored ledger after a protocol, or before."""
     file = folder.path(place)
-    if not file.is_file() or b"train-noise" not in file.read_bytes():
+    if not file.is_file():
+        return None
+    if b"train-noise" not in file.read_bytes() + folder.read_bytes(LEDGER):
         return None
     budget = folder.read_json("manifest.json")["training"]["privacy_budget"]
     ledger = PrivacyLedger.load(file, PrivacyBudget(**budget))

@@ -172,6 +172,9 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
             _remove_with_checkpoints(folder, [folder.path(f"{at}/{name}.safetensors")])
     _log_event(folder, after, "committed", detail)
     write_manifest(folder, after)
+    # Whole copies would grow with the square of the requests; the last line names one.
+    last = folder.read_bytes(LEDGER).splitlines(keepends=True)[-1:]
+    folder.write_bytes(f"{at}/{LEDGER}", b"".join(last))
 
 
 def _copy_state(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
