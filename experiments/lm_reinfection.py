@@ -30,7 +30,7 @@ from settings import choose, folder_of
 
 from dfl_unlearn import load_topology
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
+from dfl_unlearn.engine.rounds.gossip_averaging import Mixer
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.language.models import LoraModel
@@ -167,9 +167,9 @@ def followed(
     states = start.expand(settings.peers, -1).clone()
     states[0] = after
     seen = [known(model, after)]
-    matrix = as_csr(csr_array(weights), states.dtype)
+    mixer = Mixer.of(csr_array(weights), states.dtype)
     for _ in range(settings.rounds):
-        states = average(model, states, matrix)
+        states = mixer.average(model, states)
         seen.append(known(model, states[0]))
         if min(seen[-2:]) >= LEVEL:
             break

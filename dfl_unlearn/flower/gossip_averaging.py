@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import Mixer
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.flower.array_layout import (
     ArrayLayout,
@@ -167,9 +167,9 @@ class PeerModels:
                     if place.span and name.endswith(("running_mean", "running_var")):
                         local[:, place.span] = unscaled[:, place.span]
         sent = torch.from_numpy(local)
-        matrix = as_csr(network.weights, sent.dtype)
+        mixer = Mixer.of(network.weights, sent.dtype)
         mixed = torch.from_numpy(np.empty_like(before))
-        self.rows = mix(sent, matrix, out=mixed).numpy()
+        self.rows = mixer(sent, out=mixed).numpy()
         self.rounds += 1
 
     def _trained_or_current_rows(self) -> Rows:

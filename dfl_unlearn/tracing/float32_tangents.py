@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import torch
 
-from dfl_unlearn.engine.rounds.gossip_averaging import SparseWeights, as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import Mixer
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.tracing.round_derivative import Change, LocalDerivative
@@ -45,8 +45,7 @@ class Float32Round:
     def __init__(self, replay: Replay, chosen: TracedSamples) -> None:
         """Prepare the round of a replay for which ``suits_float32`` holds."""
         self._local = LocalDerivative(replay, chosen, torch.float32)
-        weights = as_csr(replay.run.topology.weights, torch.float32)
-        self._weights = SparseWeights(weights)
+        self._mixer = Mixer.of(replay.run.topology.weights, torch.float32)
         self._spare = torch.empty(replay.initial.params.shape, dtype=torch.float32)
 
     def start(self, state: PeerState) -> Change:
@@ -58,6 +57,6 @@ class Float32Round:
     ) -> Change:
         """Propagate a tangent through round t, and overwrite ``change``."""
         self._local.forward_(t, before, change)
-        mixed = mix(change.params, self._weights, out=self._spare)
+        mixed = self._mixer(change.params, out=self._spare)
         self._spare = change.params
         return replace(change, params=mixed)

@@ -19,7 +19,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
+from dfl_unlearn.engine.rounds.gossip_averaging import Mixer
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.language.lora_aggregation import Aggregation
@@ -63,7 +63,7 @@ def drawn(model, peers):
 
 def once(model, states, weights):
     """One round of averaging."""
-    return average(model, states, as_csr(sp.csr_array(weights), states.dtype))
+    return Mixer.of(sp.csr_array(weights), states.dtype).average(model, states)
 
 
 def products(model, rows):

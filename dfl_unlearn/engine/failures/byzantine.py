@@ -16,6 +16,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.roster import Peer
+from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.failures.fault_models import fault_models, faulty_peer
 from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 from dfl_unlearn.errors import InvalidArgumentError
@@ -122,7 +123,7 @@ class NoisyMessages(MessageAttack):
     def forged(self, true: Tensor, honest: Tensor, rng: np.random.Generator) -> Tensor:
         """Return the vector with noise added."""
         noise = rng.normal(scale=self.noise_std, size=len(true))
-        return true + torch.from_numpy(noise).to(true)
+        return true + to_device(noise, true.device).to(true.dtype)
 
 
 @fault_models.register("little-is-enough")
@@ -207,7 +208,8 @@ def forge_messages_(
     false = np.isin(senders, list(forgers))
     for i in np.flatnonzero(false.any(axis=1)).tolist():
         rows = heard.rows[i]
-        honest = torch.cat([heard.own[i, None], rows[~false[i]]])
+        true = to_device(np.flatnonzero(~false[i]), rows.device)
+        honest = torch.cat([heard.own[i, None], rows[true]])
         for j in np.flatnonzero(false[i]).tolist():
             liar = forgers[senders[i, j]]
             who = f"liar:{liar.peer}:{heard.name}"

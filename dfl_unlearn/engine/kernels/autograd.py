@@ -13,7 +13,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.bfloat16 import Bfloat16Mode
-from dfl_unlearn.engine.device import to_device
+from dfl_unlearn.engine.device import to_device, to_numpy
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import (
     Figures,
@@ -100,7 +100,7 @@ class ModuleGradient:
     ) -> Tensor:
         model = self._model
         if model.coupling:  # padding and forgotten samples must not be in the batch
-            used = weights > 0
+            used = to_device(np.flatnonzero(to_numpy(weights)), x.device)
             x, y = x[used], y[used]
             if len(x) < model.least_batch:
                 return out.zero_()[0].clone()

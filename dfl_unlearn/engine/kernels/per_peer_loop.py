@@ -51,9 +51,14 @@ class LoopedKernel(StoreKernel):
         inputs: Tensor,
         labels: Tensor,
         dtype: torch.dtype,
+        host_weights: bool = False,
     ) -> None:
-        """Set up the kernel on the store's inputs (R, ...) and labels (R,)."""
-        self._gradient = gradient
+        """Set up the kernel on the store's inputs (R, ...) and labels (R,).
+
+        ``host_weights`` is for a gradient that selects its samples by their weights,
+        and would have to wait for the device to read them there.
+        """
+        self._gradient, self._host_weights = gradient, host_weights
         self._rule = rule
         self._dtype = dtype
         self.use_store(inputs, labels)
@@ -87,8 +92,10 @@ class LoopedKernel(StoreKernel):
         held = []  # per batch: each peer's indices, labels and weights
         for batch in batches:
             index = to_device(batch.index, device)
-            weights = to_device(batch.weights, device).to(self._dtype)
-            found = index, self._labels[index], weights
+            weights = torch.from_numpy(batch.weights)
+            if not self._host_weights:
+                weights = to_device(batch.weights, device)
+            found = index, self._labels[index], weights.to(self._dtype)
             held.append([part.unbind() for part in found])
         losses = torch.zeros(len(params), dtype=torch.float64, device=device)
         norms = torch.zeros_like(losses)

@@ -87,7 +87,7 @@ class Inbox:
         rows = now.index_select(0, to_device(senders.ravel(), now.device))
         for age in set(ages[ages > 0].tolist()):
             late = to_device(np.flatnonzero(ages == age), now.device)
-            rows[late] = sent[age][senders[ages == age]]
+            rows[late] = sent[age][to_device(senders[ages == age], now.device)]
         if self._shared is not None:
             own, rows = own[:, self._shared], rows[:, self._shared]
         heard = ReceivedMessages(

@@ -1,6 +1,7 @@
 """The reference backend: one process with a single shard of all peers."""
 
 import time
+from collections.abc import Mapping
 from contextlib import nullcontext
 
 import numpy as np
@@ -9,6 +10,7 @@ from dfl_unlearn.engine.backend import InProcessBackend, RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.device import deterministic_device, device_of
 from dfl_unlearn.engine.failures.faults_per_shard import (
+    ShardFaults,
     TrainingFaults,
     mixing_sparsity_matrix,
 )
@@ -52,15 +54,12 @@ class Inline(InProcessBackend):
     def advance(self, t: int) -> RoundInfo:
         """Run round t (from 0) at every peer."""
         began = time.perf_counter()
-        faults = self._faults
         on_cpu = self._device.type == "cpu"
         with nullcontext() if on_cpu else deterministic_device(self._device):
             if self._kept and on_cpu:  # a GPU's is already a copy
                 self._shard.part()
             self._gathered, self._kept = None, False
-            self._shard.switch_topology(self._links(t))
-            now = None if faults is None else faults.cut(t, [self._everyone])[0]
-            self._shard.begin(t, now)
+            self._begin_round(t)
             loss, norms = self._shard.finish(t, {})
         self._round = t + 1
         self.recorder.after(t, loss, norms, lambda: self.gather().params)
@@ -69,8 +68,19 @@ class Inline(InProcessBackend):
             loss=loss,
             gradient_norms=norms,
             seconds=time.perf_counter() - began,
-            faults={} if faults is None else faults.counts(t),
+            faults=self._fault_counts(t),
         )
+
+    def _begin_round(self, t: int) -> ShardFaults | None:
+        """Run round t up to the mixing, with its graph; return its faults."""
+        self._shard.switch_topology(self._links(t))
+        faults = self._faults
+        now = None if faults is None else faults.cut(t, [self._everyone])[0]
+        self._shard.begin(t, now)
+        return now
+
+    def _fault_counts(self, t: int) -> Mapping[str, int]:
+        return {} if self._faults is None else self._faults.counts(t)
 
     @property
     def fault_realization(self) -> FaultRealization | None:

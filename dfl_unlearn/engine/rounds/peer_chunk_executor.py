@@ -41,10 +41,10 @@ def restoring_idle_rows(
 
 @contextmanager
 def _restoring_rows(arrays: Iterable[Tensor], idle: Index) -> Iterator[None]:
-    which = torch.from_numpy(idle)
-    saved = [(rows, rows[which]) for rows in arrays]
+    places = [(rows, to_device(idle, rows.device)) for rows in arrays]
+    saved = [(rows, which, rows[which]) for rows, which in places]
     yield
-    for rows, values in saved:
+    for rows, which, values in saved:
         rows[which] = values
 
 
@@ -167,9 +167,10 @@ class ChunkExecutor:
             report = Report(*(blank.numpy() if self.config.device == "cpu" else blank))
         else:
             report = self._steps(t, params, rows)
+        skipped = to_device(self.skipped, params.device)
         for values, nothing in ((report.loss, np.nan), (report.norms, 0.0)):
             # As a tensor, an array shares its memory.
-            torch.as_tensor(values)[torch.from_numpy(self.skipped)] = nothing
+            torch.as_tensor(values).masked_fill_(skipped, nothing)
         return report
 
     def sampled_steps(self, t: int, params: Tensor, rows: Rows) -> Report:

@@ -8,7 +8,7 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import compiled_mixing
 from dfl_unlearn.engine.kernels.compiler import is_library_available, load_library
 from dfl_unlearn.engine.rounds import shard
-from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix, row_blocks
+from dfl_unlearn.engine.rounds.gossip_averaging import Mixer, as_csr, mix
 
 
 @pytest.fixture(params=["float32", "float64"])
@@ -26,7 +26,8 @@ def test_the_bits_are_those_of_torch(dtype, name, columns):
     rows = torch.randn(150, columns + 5, dtype=dtype, generator=torch.Generator())[
         :, 5:
     ]
-    for weights in (whole, *row_blocks(whole, [slice(0, 1), slice(17, 40)])):
+    blocks = (Mixer(whole).block(rows).matrix for rows in (slice(0, 1), slice(17, 40)))
+    for weights in (whole, *blocks):
         wanted = rows.new_empty(weights.shape[0], columns)
         torch.addmm(wanted, weights, rows, beta=0, out=wanted)
         around = rows.new_full((len(wanted), columns + 2), torch.nan)
