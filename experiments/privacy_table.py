@@ -7,7 +7,7 @@ from typing import Any
 import pandas as pd
 
 from dfl_unlearn._core.files.atomic_write import to_json
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -105,7 +105,7 @@ def released(
             yield row
 
 
-def by_form(view: SweepView, case: Case) -> dict[str, Attempt]:
+def by_form(view: SweepView, case: Case) -> dict[str, CaseAttempt]:
     """Return a case's attempts, keyed by the JSON form of their protocols."""
     folder = RunFolder(case.folder)
     told = [

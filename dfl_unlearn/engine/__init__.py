@@ -12,10 +12,10 @@ place:
   ``state.py``. ``Shard`` in ``rounds/shard.py`` holds it during training. Its ``begin``
   computes L, and its ``complete`` the sum.
 * The order of these two is the trainer's: ``DSgd.before`` in ``trainers/d_sgd.py`` asks
-  for L, which ``LocalWork.round`` in ``rounds/local_training.py`` hands to a kernel.
+  for L. ``LocalTraining.round`` in ``rounds/local_training.py`` hands it to a kernel.
 * The batch :math:`B_j` comes from ``BatchPlan`` in ``kernels/batch_sampling.py``.
 * The rate :math:`\eta_t` is ``LocalSteps.rate`` in ``config.py``, and the peer's weight
-  :math:`s_j` is ``LocalWork.scale``.
+  :math:`s_j` is ``LocalTraining.scale``.
 * The gradient g is ``ModuleGradient`` in ``kernels/autograd.py``, and the step is
   ``SgdCoefficients.move`` in ``kernels/interface.py``. ``LoopedKernel.steps`` in
   ``kernels/per_peer_loop.py`` calls both. It is the plainest kernel; the others compute

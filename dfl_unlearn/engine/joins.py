@@ -54,7 +54,7 @@ class Join:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Stage:
+class JoinStage:
     """The rounds ``first .. last - 1``, with the peers present in them.
 
     ``join`` ends the stage, and is None for the last one. A stage may have no rounds.
@@ -74,7 +74,7 @@ class Stage:
 
 def training_stages(
     topology: Topology, data: PeerData, joins: Sequence[Join], rounds: int
-) -> Iterator[Stage]:
+) -> Iterator[JoinStage]:
     """Yield the stages of training a network, given as it is now, from scratch.
 
     A peer that has left is absent from all stages, unless the network needed it to stay
@@ -83,7 +83,7 @@ def training_stages(
     first = 0
     for join in joins:
         last = max(first, min(join.round, rounds))
-        yield Stage(
+        yield JoinStage(
             first=first,
             last=last,
             topology=_without_peers(join.before, topology.left),
@@ -91,7 +91,7 @@ def training_stages(
             join=join,
         )
         first = last
-    yield Stage(first=first, last=rounds, topology=topology, data=data, join=None)
+    yield JoinStage(first=first, last=rounds, topology=topology, data=data, join=None)
 
 
 def _without_peers(topology: Topology, left: Sequence[int]) -> Topology:

@@ -9,7 +9,7 @@ from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.experiment.schema import (
     DataSection,
     EvaluationSection,
-    Event,
+    EventSection,
     ModelSection,
     ReportSection,
     StreamSection,
@@ -55,7 +55,7 @@ class Experiment:
     unlearning: tuple[UnlearningProtocol, ...] = ()
     evaluation: EvaluationSection = field(default_factory=EvaluationSection)
     report: ReportSection = field(default_factory=ReportSection)
-    events: tuple[Event, ...] = ()
+    events: tuple[EventSection, ...] = ()
     stream: StreamSection | None = None
 
     def __post_init__(self) -> None:

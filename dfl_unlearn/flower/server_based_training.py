@@ -30,7 +30,7 @@ from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig, foreign
 from dfl_unlearn.engine.kernels.interface import Kernel, StepRule
 from dfl_unlearn.engine.kernels.proximal import ProximalKernel
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.engine.rounds.peer_chunk_executor import (
     ChunkExecutor,
     local_step_state_names,
@@ -412,7 +412,7 @@ def _proximal_mu(content: RecordDict) -> float:
     return float(mu)
 
 
-class _ClientWork(LocalWork):
+class _ClientWork(LocalTraining):
     """Local steps with fresh optimizer state and an optional proximal term."""
 
     def _build_kernel(

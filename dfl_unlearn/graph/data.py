@@ -26,7 +26,7 @@ from dfl_unlearn.data.forget import ForgetRequest, ResolvedRequest
 from dfl_unlearn.data.graph_requests import node_text, with_node_indices
 from dfl_unlearn.data.source_records import Texts, id_values
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsupportedRequestError
-from dfl_unlearn.graph.sparse_message_passing import Arcs, SparseMatrix
+from dfl_unlearn.graph.sparse_message_passing import MessageArcs, SparseMatrix
 
 Mask = NDArray[np.bool_]
 
@@ -175,9 +175,9 @@ class GraphData:
         return matrix
 
     @cached_property
-    def arcs(self) -> Arcs:
+    def arcs(self) -> MessageArcs:
         """The directed arcs used for message passing."""
-        return Arcs(self.n, self.edges)
+        return MessageArcs(self.n, self.edges)
 
     @cached_property
     def arc_weights(self) -> Tensor:

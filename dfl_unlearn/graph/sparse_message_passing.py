@@ -15,7 +15,7 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
-__all__ = ["Arcs", "SparseMatrix"]
+__all__ = ["MessageArcs", "SparseMatrix"]
 
 _NUMBERS = 2**17  # values gathered per block of arcs, so that they stay in cache
 _LARGEST_POWER = 40.0  # exp(x), exp(-x) and their sums stay well within float32
@@ -165,7 +165,7 @@ class _SparseProduct(torch.autograd.Function):
         return product.reshape(len(product), *stacked.shape[1:]), 1
 
 
-class Arcs:
+class MessageArcs:
     """Directed arcs for message passing: each edge in both directions, plus loops.
 
     Arcs are sorted by target, then by source.
@@ -271,11 +271,13 @@ class _ArcFunction(torch.autograd.Function):
 
 class _ArcSoftmax(_ArcFunction):
     @staticmethod
-    def forward(raw: Tensor, arcs: Arcs) -> Tensor:
+    def forward(raw: Tensor, arcs: MessageArcs) -> Tensor:
         return arcs.softmax_without_autograd(raw)
 
     @staticmethod
-    def setup_context(ctx: Any, inputs: tuple[Tensor, Arcs], output: Tensor) -> None:
+    def setup_context(
+        ctx: Any, inputs: tuple[Tensor, MessageArcs], output: Tensor
+    ) -> None:
         ctx.save_for_backward(output)
         ctx.arcs = inputs[1]
 
@@ -293,7 +295,7 @@ def _save_inputs(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
 
 class _AggregateMessages(_ArcFunction):
     @staticmethod
-    def forward(values: Tensor, shares: Tensor, arcs: Arcs) -> Tensor:
+    def forward(values: Tensor, shares: Tensor, arcs: MessageArcs) -> Tensor:
         return arcs.aggregate_without_autograd(values, shares)
 
     setup_context = staticmethod(_save_inputs)
@@ -308,7 +310,7 @@ class _AggregateMessages(_ArcFunction):
 
 class _EndpointDotProducts(_ArcFunction):
     @staticmethod
-    def forward(received: Tensor, sent: Tensor, arcs: Arcs) -> Tensor:
+    def forward(received: Tensor, sent: Tensor, arcs: MessageArcs) -> Tensor:
         return arcs.products(received, sent)
 
     setup_context = staticmethod(_save_inputs)

@@ -11,7 +11,7 @@ from matplotlib.ticker import FuncFormatter, NullLocator
 from numpy.typing import NDArray
 
 from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
-from dfl_unlearn.graph.verify import Evidence, VerificationReport
+from dfl_unlearn.graph.verify import VerificationData, VerificationReport
 from dfl_unlearn.reporting.plots._style import WIDTH, log_axis
 from dfl_unlearn.reporting.plots.paper.figure import Rows, keep_rows
 from dfl_unlearn.reporting.scales.colours import (
@@ -186,7 +186,9 @@ def explanations(report: VerificationReport, figure: Figure) -> None:
     )
 
 
-def _node_rows(seen: Evidence, nodes: Iterable[int], retrained: NDArray[Any]) -> Rows:
+def _node_rows(
+    seen: VerificationData, nodes: Iterable[int], retrained: NDArray[Any]
+) -> Rows:
     for node in nodes:
         yield {
             "node": node,
@@ -202,7 +204,7 @@ def _draw_explanation(
     one: Explanation,
     before: Explanation,
     after: Explanation,
-    seen: Evidence,
+    seen: VerificationData,
     title: str,
 ) -> None:
     """Draw one explanation, in a layout shared by before and after."""
@@ -235,7 +237,7 @@ def _draw_explanation(
     axes.margins(0.15)
 
 
-def _most_deviant_neighbourhood(seen: Evidence) -> NDArray[np.int64]:
+def _most_deviant_neighbourhood(seen: VerificationData) -> NDArray[np.int64]:
     """Return the neighbourhood of the node whose attribution deviated most."""
     usual = np.mean([each.heat for each in seen.references], axis=0)
     off = np.abs(seen.before.heat - usual)[seen.touched]
@@ -249,7 +251,7 @@ def _most_deviant_neighbourhood(seen: Evidence) -> NDArray[np.int64]:
     return np.flatnonzero(near)
 
 
-def _evidence(report: VerificationReport) -> Evidence:
+def _evidence(report: VerificationReport) -> VerificationData:
     assert report.evidence is not None, (
         "a report read from a file has no evidence to plot"
     )

@@ -86,7 +86,7 @@ class View:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Evidence:
+class VerificationData:
     """The data behind a verification's plots, all on the original graph.
 
     Attributes:
@@ -116,7 +116,7 @@ class VerificationReport:
         reasons: Sentences that justify the label.
         flags: ``over_erased``, ``utility_loss``, ``attack_conflict``,
             ``weights_unchanged``, ``no_attribution``.
-        conflicts: Evidence that contradicts the label.
+        conflicts: VerificationData that contradicts the label.
         dataset: Name of the graph.
         backbone: Name of the architecture.
         method: Name of the unlearning method.
@@ -162,7 +162,7 @@ class VerificationReport:
     certificate: str
     seconds: float
     notes: tuple[str, ...] = ()
-    evidence: Evidence | None = field(default=None, repr=False, compare=False)
+    evidence: VerificationData | None = field(default=None, repr=False, compare=False)
 
     def __str__(self) -> str:
         """Return the verdict, the distances to retrained models, and the reasons."""
@@ -394,7 +394,7 @@ class Verifier:
             else done.outcome.certificate.status,
             seconds=time.perf_counter() - began,
             notes=done.outcome.notes,
-            evidence=Evidence(
+            evidence=VerificationData(
                 graph=graph,
                 dead=done.delta.dead,
                 touched=done.delta.touched,

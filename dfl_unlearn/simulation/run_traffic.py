@@ -8,7 +8,7 @@ import numpy as np
 
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
-from dfl_unlearn.engine.joins import Stage, training_stages
+from dfl_unlearn.engine.joins import JoinStage, training_stages
 from dfl_unlearn.engine.run_events import request_rounds
 from dfl_unlearn.simulation.carried_out import CarriedOut
 from dfl_unlearn.topology.graph import Topology
@@ -72,7 +72,7 @@ def training_spans(run: "TrainedRun") -> list[tuple[EngineSetup, int, int]]:
     return spans
 
 
-def _before_departures(stage: Stage, later: "tuple[CarriedOut, ...]") -> Stage:
+def _before_departures(stage: JoinStage, later: "tuple[CarriedOut, ...]") -> JoinStage:
     """Return a stage with the peers that left it through later requests."""
     topology = stage.topology
     for past in reversed(later):

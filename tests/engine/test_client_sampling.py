@@ -23,7 +23,7 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.kernels import batched_linear_mlp
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.compiler import is_library_available
-from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalTraining
 from dfl_unlearn.engine.rounds.peer_chunk_executor import ChunkExecutor
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 
@@ -120,9 +120,9 @@ def test_only_sampled_peers_compute_gradients(kernel, monkeypatch):
 
 
 def test_a_chunk_without_a_sampled_peer_is_not_started(monkeypatch):
-    started, steps = [], LocalWork.round
+    started, steps = [], LocalTraining.round
     monkeypatch.setattr(
-        LocalWork, "round", lambda *given: started.append(1) or steps(*given)
+        LocalTraining, "round", lambda *given: started.append(1) or steps(*given)
     )
     trained(kernel="vmap", block_peers=1)
     assert len(started) == CONFIG.rounds * 2

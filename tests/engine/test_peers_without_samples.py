@@ -19,7 +19,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.rng import RngTree
 
@@ -70,7 +70,7 @@ def test_a_worker_that_holds_only_such_peers_leaves_their_models_unchanged():
     )
     part = LocalData.of(DATA, config).part(np.array([2]), 1)
     params = torch.ones(1, 4)
-    work = LocalWork(part, as_model("logistic", DATA), config, RngTree(0))
+    work = LocalTraining(part, as_model("logistic", DATA), config, RngTree(0))
     loss, _ = work.round(0, np.array([0]), params, None)
     assert params.equal(torch.ones(1, 4))
     assert np.isnan(loss).all()

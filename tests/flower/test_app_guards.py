@@ -14,7 +14,7 @@ import torch
 from flower.stepping_apps import DATA, MODEL, PEER, ROWS, settings, trained
 
 from dfl_unlearn import LocalSteps, load_run, resume, simulate, unlearn
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.errors import DataMismatchError, DflUnlearnError, MissingInputError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.exact_influence import track_influence
@@ -72,7 +72,7 @@ def test_a_worker_loads_the_partitions_of_its_own_peers():
     rows = torch.zeros(2, 2, MODEL.size, dtype=torch.float64)
     for each, own in zip((config, ours), rows, strict=True):
         part = LocalData.of(data, each).part(np.array([1, 3]), 1)
-        work = LocalWork(part, MODEL, each, RngTree(0))
+        work = LocalTraining(part, MODEL, each, RngTree(0))
         for i in range(2):
             work.round(0, np.array([i]), own[i : i + 1], None)
     torch.testing.assert_close(*rows, rtol=0, atol=1e-12)

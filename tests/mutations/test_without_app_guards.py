@@ -9,7 +9,7 @@ from flower import test_app_guards as guards
 
 from dfl_unlearn import LocalSteps
 from dfl_unlearn.engine.rounds import round_recorder
-from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalTraining
 from dfl_unlearn.flower import client_as_local_update, server_based_training
 from dfl_unlearn.simulation.folder import config_and_request_json
 from dfl_unlearn.tracing import derivative_by_trainer, exact_influence
@@ -59,7 +59,7 @@ REMOVED = {
         guards.test_the_record_has_no_constants_of_the_loss,
     ),
     "a worker numbers peers within its part": (
-        (LocalWork, "numbers", lambda self, peers: peers),
+        (LocalTraining, "numbers", lambda self, peers: peers),
         guards.test_a_worker_loads_the_partitions_of_its_own_peers,
     ),
     "stored steps are read as the engine's": (

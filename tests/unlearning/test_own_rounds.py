@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 import dfl_unlearn as dfl
 from dfl_unlearn import errors
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS
-from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalTraining
 from dfl_unlearn.evaluation.metric_by_round import metric_by_round
 from dfl_unlearn.unlearning import attempt_identity
 
@@ -357,11 +357,11 @@ def test_peers_outside_a_ball_keep_their_bits_and_compute_nothing(
     computed = set()
     for name in ("round", "dp_sgd_round"):
 
-        def noted(work, t, peers, *more, step=getattr(LocalWork, name)):  # noqa: B008
+        def noted(work, t, peers, *more, step=getattr(LocalTraining, name)):  # noqa: B008
             computed.update(peers.tolist())
             return step(work, t, peers, *more)
 
-        monkeypatch.setattr(LocalWork, name, noted)
+        monkeypatch.setattr(LocalTraining, name, noted)
     own = play(run, lambda peers: peers.train(6, among=peers.within(hops=1)))
     differs = own.state.params.view(torch.int32) != run.state.params.view(torch.int32)
     assert set(np.flatnonzero(differs.any(1))) == computed == ball

@@ -25,7 +25,7 @@ from dfl_unlearn.engine.kernels.compiler import (
     reuse_prebuilt_libraries,
 )
 from dfl_unlearn.engine.platform_fingerprint import check_matches_driver
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks
 from dfl_unlearn.errors import StaleStateError, StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
@@ -111,7 +111,7 @@ class Worker:
             unit=unit,
             **{name: np.array(value) for name, value in counts.items()},
         )
-        self._shard = Shard(LocalWork(data, model, config, rng), config)
+        self._shard = Shard(LocalTraining(data, model, config, rng), config)
         self._ready = ready
         self._held = None
 

@@ -15,7 +15,7 @@ from dfl_unlearn.engine.failures.faults_per_shard import (
     mixing_sparsity_matrix,
 )
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks, split_mixing_matrix
 from dfl_unlearn.engine.state import PeerState
@@ -45,7 +45,7 @@ class Inline(InProcessBackend):
         self._faults = TrainingFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, ShardLinks] | None = None
         with deterministic_device(self._device):
-            work = LocalWork(data, setup.model, config, setup.rng)
+            work = LocalTraining(data, setup.model, config, setup.rng)
             self._shard = Shard(work, config, setup.among)
             self._shard.load(
                 self._links(state.round), state.params, state.slots, state.round

@@ -14,7 +14,7 @@ from dfl_unlearn._core.array_types import Index
 from dfl_unlearn._core.arrays import index_to_slice, put_rows, take_rows
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.device import to_device
-from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalTraining
 from dfl_unlearn.engine.rounds.optimizer_options import optimizer_state_names
 from dfl_unlearn.engine.trainers.interface import Report, Rows
 
@@ -117,7 +117,7 @@ class ChunkExecutor:
     no loss.
     """
 
-    work: LocalWork
+    work: LocalTraining
     chunk: Index
     idle: Index | None = None
     skipped: NDArray[np.bool_] | None = None

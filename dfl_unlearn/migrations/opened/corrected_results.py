@@ -148,7 +148,7 @@ class StoredResult:
         )
 
 
-class Correction(NamedTuple):
+class CorrectedResult(NamedTuple):
     """A wrong result of the versions up to ``last``.
 
     Attributes:
@@ -167,24 +167,24 @@ class Correction(NamedTuple):
 
 
 CORRECTIONS = (
-    Correction(
+    CorrectedResult(
         (0, 8),
         "fine-tune had only ten rounds by default, and lost accuracy on non-IID data",
         lambda x: x.options.get("use") == "fine-tune" and x.options.get("rounds") == 10,
     ),
-    Correction(
+    CorrectedResult(
         (0, 8),
         "the preset lamri2026 never ascended when a whole peer was forgotten",
         lambda x: (
             x.options.get("calibration") == "lamri_view" and x.trial.kind == "peer"
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 8),
         "this baseline could skip or cut short a step that defines it",
         lambda x: x.uses(*_CUT_SHORT),
     ),
-    Correction(
+    CorrectedResult(
         (0, 8),
         "this protocol ignored the weight decay of training",
         lambda x: (
@@ -193,12 +193,12 @@ CORRECTIONS = (
             and not x.options.get("assume_stationary")
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "a stated rounding bound kept the remaining influence from refuting a claim",
         lambda x: x.has_untested_exactness,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "the attack success rate was that of the last backdoor, whichever was removed",
         lambda x: (
@@ -207,7 +207,7 @@ CORRECTIONS = (
         ),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "a peer's privacy noise counted as the influence of its data",
         lambda x: (
@@ -216,44 +216,44 @@ CORRECTIONS = (
         ),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "the request of backdoored or mislabelled hit another peer if the data named "
         "their peers in another order than the graph",
         lambda x: x.may_have_moved_planter,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "a classifier with a truncated loss was scored by its loss",
         lambda x: NO_CLASS_SCORES in x.manifest and x.has_own_model,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "the note of fast-retrain could miss that retrain is cheaper if peers are "
         "offline",
         lambda x: x.uses("fast-retrain") and x.faults & _OUTAGES,
     ),
-    Correction(
+    CorrectedResult(
         (0, 7),
         "fast-retrain could stop far too early on targets as small as these",
         lambda x: x.uses("fast-retrain") and x.has_tiny_convex_error,
         step="tight_tolerance",
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "a peer that missed the correction could be left out of the pending ones",
         lambda x: (
             x.faults and x.claim == "exact" and (x.has_table or x.trial.kind == "class")
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "a certificate counted pending peers among those that it covers",
         lambda x: x.claim == "pending",
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "a certificate could name a stronger reference than it had",
         lambda x: (
@@ -266,7 +266,7 @@ CORRECTIONS = (
             )
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "private and uncoupled retraining met other faults than their costs describe",
         lambda x: (
@@ -276,24 +276,24 @@ CORRECTIONS = (
         ),
         step="other_faults",
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "the steps ran in evaluation mode, which matters for a module with dropout",
         lambda x: x.has_own_model and x.uses(*_IN_EVALUATION_MODE),
         step="evaluation_mode",
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "prompts, adapters or generated answers could be wrong",
         lambda x: x.reads_texts,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "a peer that had departed still counted in the scores after a request",
         lambda x: x.record.get("pending") and any("churn" in name for name in x.faults),
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "a benchmark trained a directed graph with d-sgd instead of push-sum",
         lambda x: (
@@ -303,32 +303,32 @@ CORRECTIONS = (
         ),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "steps with assume_stationary reported too many gradients and too much time",
         lambda x: x.options.get("assume_stationary"),
         step="all_passes",
     ),
-    Correction(
+    CorrectedResult(
         (0, 6),
         "scope-aware with the base task-vector trained on the forget set",
         lambda x: (
             x.uses("scope-aware") and "task-vector" in str(x.options.get("method"))
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 5),
         "the metrics of influence were estimated in larger cases",
         lambda x: x.trial.influence_mode,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 5),
         "simulated time omitted waiting, and offline peers counted gradients",
         lambda x: x.faults and x.trial.attempt,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 5),
         "fast-retrain ignored the run's augmentation",
         lambda x: (
@@ -336,7 +336,7 @@ CORRECTIONS = (
         ),
         step="no_augmentation",
     ),
-    Correction(
+    CorrectedResult(
         (0, 4),
         "the heuristic step of one-shot-newton could miss the backdoor of a whole peer",
         lambda x: (
@@ -345,19 +345,19 @@ CORRECTIONS = (
             and x.measures("attack-success")
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 4),
         "parameter-distance could compare parameters under two scalings of a table",
         lambda x: x.has_table and x.measures("parameter-distance"),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 4),
         "a graph request could remove other nodes, and deleted test nodes were scored",
         lambda x: x.trial.kind == "graph",
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "personal layers and sampled clients were weighted or counted wrongly",
         lambda x: (
@@ -366,13 +366,13 @@ CORRECTIONS = (
         ),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "retraining kept table statistics that could include forgotten rows",
         lambda x: x.has_table and x.trial.attempt,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "the token could miss peers on a large ring or star",
         lambda x: (
@@ -383,37 +383,37 @@ CORRECTIONS = (
             and x.manifest["topology"].get("name") in ("ring", "star")
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "the heuristic step of one-shot-newton could overshoot without a note",
         lambda x: x.uses("one-shot-newton") and x.claim in ("", "heuristic"),
         step="unchecked_step",
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "projected-ascent stopped early, and forgot less than its authors' algorithm",
         lambda x: x.uses("projected-ascent"),
         step="stop_at_chance",
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "mia-entropy could reverse, and add up to 20 points to a gap",
         lambda x: x.measures("mia-entropy", "gap", "paired-gap"),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 3),
         "rounds-to-recover used a subset of the test set",
         lambda x: x.measures("rounds-to-recover"),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 2),
         "custom losses and modules could be trained otherwise than in PyTorch",
         lambda x: x.has_own_model,
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 2),
         "the costs were counted wrongly",
         lambda x: (
@@ -422,13 +422,13 @@ CORRECTIONS = (
             or x.options.get("reentry") == "maintain"
         ),
     ),
-    Correction(
+    CorrectedResult(
         (0, 2),
         "u-lira of the original and the retrained model was that of one protocol",
         lambda x: x.measures("u-lira"),
         of_protocol=False,
     ),
-    Correction(
+    CorrectedResult(
         (0, 1),
         "several metrics, costs and guarantees were wrong",
         lambda x: x.trial.attempt,

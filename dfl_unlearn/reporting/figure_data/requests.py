@@ -15,7 +15,7 @@ from dfl_unlearn.reporting.figure_data.training import (
     scores_after_requests,
     with_unknown_costs,
 )
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.stream_trials import merged_steps
 from dfl_unlearn.reporting.results.trial import Trial
@@ -98,7 +98,7 @@ def _applied_requests(name: str, run: TrainedRun) -> Iterator[Trial]:
         sent += past.summary.bytes if past.summary else math.nan
         spent = max(spent, point.request.epsilon)
         claims.append(point.request.claim)
-        attempt = Attempt(
+        attempt = CaseAttempt(
             name=name,
             label=point.request.protocol,
             request=past.request_id,

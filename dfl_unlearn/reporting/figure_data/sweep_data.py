@@ -24,7 +24,7 @@ from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.evaluation.training_scores import VACUOUS_TRAINING
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.axis_labels import (
     axis_value_text,
     protocol_at_plan_index,
@@ -432,7 +432,7 @@ class SweepLines:
         return claims
 
 
-def _target(attempt: Attempt) -> float | None:
+def _target(attempt: CaseAttempt) -> float | None:
     """Return the target of private training, if any; infinity without privacy."""
     return attempt.training_epsilon or (None if attempt.epsilon_before else math.inf)
 

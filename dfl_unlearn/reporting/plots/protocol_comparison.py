@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.figure_data.curve_helpers import check_metrics
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
-from dfl_unlearn.reporting.plots.paper.bar_tables import Section, draw_tables
+from dfl_unlearn.reporting.plots.paper.bar_tables import BarTable, draw_tables
 from dfl_unlearn.reporting.plots.paper.facets import check_setting_count
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -83,7 +83,7 @@ def comparison(
         retrained = table.reference.scores if table.reference else {}
         own = [colours.get(id(row.outcome)) for row in rows]
         sections.append(
-            Section(f"Forgetting {table.what}", rows, columns, retrained, own)
+            BarTable(f"Forgetting {table.what}", rows, columns, retrained, own)
         )
     draw_tables(figure, sections, caption)
     keep_rows(figure, lambda: _rows_of_run(tables))
@@ -126,7 +126,7 @@ def sweep_comparison(
         retrained = next((row.scores for row in references), {})
         styles = (table.styles.get(row.method) for row in block.rows)
         own = [style.colour if style else None for style in styles]
-        sections.append(Section(block.title, block.rows, columns, retrained, own))
+        sections.append(BarTable(block.title, block.rows, columns, retrained, own))
     draw_tables(figure, sections, table.notes)
     keep_rows(figure, lambda: _rows_of_study(sections))
 
@@ -139,7 +139,7 @@ def _selected(known: Sequence[Column], names: Sequence[str] | None) -> list[Colu
     return [columns[name] for name in names or ()]
 
 
-def _rows_of_study(sections: Sequence[Section]) -> Rows:
+def _rows_of_study(sections: Sequence[BarTable]) -> Rows:
     for title, rows, columns, *_ in sections:
         for row, column in product(rows, columns):
             if (cell := row.cells.get(column.metric)) is not None:

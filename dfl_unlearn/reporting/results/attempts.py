@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Attempt:
+class CaseAttempt:
     """One execution of a request by a protocol in a case.
 
     ``label`` names the protocol in the case's tables and ``name`` in the sweep's, with
@@ -76,7 +76,7 @@ class Attempt:
     budget_left: float = math.inf
 
     @classmethod
-    def of(cls, outcome: Outcome, name: str) -> Attempt:
+    def of(cls, outcome: Outcome, name: str) -> CaseAttempt:
         """Return the attempt of an outcome in memory; see also ``read_attempts``."""
         before, after = outcome.run.privacy, outcome.privacy
         return cls(
@@ -95,7 +95,7 @@ class Attempt:
             refutation=outcome.refutation,
         )
 
-    def judged_by(self, scores: Mapping[str, float]) -> Attempt:
+    def judged_by(self, scores: Mapping[str, float]) -> CaseAttempt:
         """Return it with the ``refutation`` that its scores after unlearning give."""
         reason = refutation(self.certificate, scores)
         return replace(self, refutation=reason) if reason else self
@@ -130,7 +130,7 @@ class Attempt:
         return known.nominal_epsilon if known.epsilon is None else known.epsilon
 
 
-def read_attempts(case: Case) -> tuple[Attempt, ...]:
+def read_attempts(case: Case) -> tuple[CaseAttempt, ...]:
     """Read a complete case's attempts in order, or raise StoreCorruptError."""
     folder = RunFolder(case.folder)
     with reraise_as_corruption(folder.root):
@@ -156,7 +156,7 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
         is_scheduled = config.get("training", {}).get("schedule") is not None
         epsilon_before = _retained_epsilon(folder, LEDGER, None) if found else None
         return tuple(
-            Attempt(
+            CaseAttempt(
                 name=names[to_json("", form)],
                 label=_label_and_settings(to_json("", form))[0],
                 request=request,
@@ -237,8 +237,8 @@ def _assumes_convexity(claim: Certificate | None) -> bool:
 
 
 def with_algorithms_apart(
-    attempts: Mapping[str, tuple[Attempt, ...]],
-) -> dict[str, tuple[Attempt, ...]]:
+    attempts: Mapping[str, tuple[CaseAttempt, ...]],
+) -> dict[str, tuple[CaseAttempt, ...]]:
     """Add the version to the name of an algorithm that a later one shares, and warn."""
     # Tables and figures aggregate by name, so they then keep these results apart.
     kinds = {(a.name, a.release, a.algorithm) for own in attempts.values() for a in own}

@@ -14,7 +14,7 @@ from dfl_unlearn.engine.sample_privacy import describe_weak_privacy
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.twin import controls
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, Row
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
@@ -117,7 +117,7 @@ def outcome_trial(
         method=name,
         seed=outcome.run.config.public_seed,
         request_id=outcome.request.request_id,
-        attempt=Attempt.of(outcome, name),
+        attempt=CaseAttempt.of(outcome, name),
         scores=network_scores(table, metrics),
         measurements=_measurements(table, metrics),
         outcome=outcome,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn.reporting.results.attempts import (
-    Attempt,
+    CaseAttempt,
     read_attempts,
     with_algorithms_apart,
 )
@@ -30,7 +30,7 @@ class StoredSweep:
     plan: Mapping[str, Any]
 
     @cached_property
-    def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:
+    def attempts(self) -> Mapping[str, tuple[CaseAttempt, ...]]:
         """The executed requests and their certificates, for each complete case."""
         done = [case for case in self.cases if case.status == "done"]
         return with_algorithms_apart({case.name: read_attempts(case) for case in done})

@@ -18,7 +18,7 @@ from dfl_unlearn.evaluation.stream_results import (
     Stream,
     StreamResults,
 )
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.reporting.results.merged_trials import merge_trials, reference_row
@@ -96,7 +96,7 @@ def stream_trials[T: Trial](results: StreamResults, blank: T) -> Iterator[T]:
 def _steps(results: StreamResults, stream: Stream, blank: Trial) -> Iterator[Trial]:
     retrained = results.reference.steps if results.reference else ()
     for k, step in enumerate(stream.steps):
-        attempt = Attempt(
+        attempt = CaseAttempt(
             name=stream.name,
             label=stream.label,
             request=step.request_id,

@@ -30,7 +30,7 @@ from dfl_unlearn.evaluation.tables.row_schema import (
 )
 from dfl_unlearn.migrations.opened.row_attempts import places_by_order
 from dfl_unlearn.migrations.opened.training_rows import rows_of_stored_training
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.tracing.reach_time_summary import UNRECORDED
@@ -51,7 +51,7 @@ _BLOCK_BYTES = 2**20  # Arrow's parsing block; it refuses longer lines in any ca
 
 
 @reusing_data()
-def read_rows(cases: Iterable[tuple[Case, Sequence[Attempt]]]) -> "pd.DataFrame":
+def read_rows(cases: Iterable[tuple[Case, Sequence[CaseAttempt]]]) -> "pd.DataFrame":
     """Read the metric rows of complete cases.
 
     Returns:
@@ -72,7 +72,7 @@ def read_rows(cases: Iterable[tuple[Case, Sequence[Attempt]]]) -> "pd.DataFrame"
     return frame.drop(columns=[c for c in _OPTIONAL if (frame[c] == "").all()])
 
 
-def _case_rows(case: Case, attempts: Sequence[Attempt]) -> "pa.Table":
+def _case_rows(case: Case, attempts: Sequence[CaseAttempt]) -> "pa.Table":
     """Read and check the rows of a complete case."""
     import pyarrow as pa
 
@@ -92,7 +92,7 @@ def _case_rows(case: Case, attempts: Sequence[Attempt]) -> "pa.Table":
     return _compact(columns)
 
 
-def _names(rows: "pa.Table", attempts: Sequence[Attempt]) -> list[str]:
+def _names(rows: "pa.Table", attempts: Sequence[CaseAttempt]) -> list[str]:
     """Return the name of each row's attempt, or its label if that attempt is gone."""
     places = {attempt.key: place for place, attempt in enumerate(attempts)}
     own: Iterable[int | None] = map(places.get, rows[ATTEMPT].to_pylist())

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.roster import Peer, as_key
 from dfl_unlearn.evaluation.tables.before_after_summary import is_lone_attack
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 
@@ -87,7 +87,7 @@ class Trial:
     seed: int
     request_id: str = ""
     kind: str = ""
-    attempt: Attempt | None = None
+    attempt: CaseAttempt | None = None
     scores: Worlds = field(default_factory=dict)
     measurements: Mapping[tuple[str, str], Measurement] = field(
         default_factory=dict, compare=False, repr=False

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.device import (
     synchronize_device,
 )
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -79,7 +79,9 @@ def _time_kernel(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
         warnings.catch_warnings(),
     ):
         warnings.simplefilter("ignore")  # vmap warns about its loop fallback
-        work = LocalWork(everything.part(some, config.block_peers), model, config, rng)
+        work = LocalTraining(
+            everything.part(some, config.block_peers), model, config, rng
+        )
         peers = work.chunks()[0][0]
         start = initial_params(model, 0, config, rng).to(device)
         measured: list[float] = []

@@ -22,7 +22,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
 from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
-from dfl_unlearn.topology.readers.text_table import TextTable
+from dfl_unlearn.topology.readers.text_table import TextRows
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 type Matrix = Any  # a NumPy array or a SciPy sparse array or matrix
@@ -95,7 +95,7 @@ def read_array_file(path: Path, where: str, max_bytes: int) -> EdgeArrays:
     return edges_from_matrix(matrix, where)
 
 
-def try_parse_matrix(table: TextTable) -> EdgeArrays | None:
+def try_parse_matrix(table: TextRows) -> EdgeArrays | None:
     """Parse a table as an adjacency matrix, with optional names; None if not one."""
     cells, (height, width) = table.cells, table.cells.shape
     if height not in (width, width + 1) or width < 2:

@@ -18,7 +18,7 @@ from dfl_unlearn.topology.readers.text_table import (
     MONTH_NAMED,
     MOST_TITLES,
     YEAR_FIRST,
-    TextTable,
+    TextRows,
     columns_named,
 )
 
@@ -36,8 +36,8 @@ _A_TIME = re.compile(rf"[+-]?[\d.,]+([eE][+-]?\d+)?|({YEAR_FIRST}|{MONTH_NAMED})
 
 
 def contact_columns(
-    table: TextTable, columns: Sequence[int | str] | None
-) -> tuple[TextTable, list[int]]:
+    table: TextRows, columns: Sequence[int | str] | None
+) -> tuple[TextRows, list[int]]:
     """Return the rows of contacts, and the columns of the time and the two peers."""
     validate.of_type((tuple, list, type(None)), columns=columns)
     width = table.cells.shape[1]
@@ -65,7 +65,7 @@ def contact_columns(
     return table, found
 
 
-def contact_times(table: TextTable, column: int) -> NDArray[np.float64]:
+def contact_times(table: TextRows, column: int) -> NDArray[np.float64]:
     """Return the time of each row; dates are converted to seconds."""
     import pandas as pd
 
@@ -90,8 +90,8 @@ def contact_times(table: TextTable, column: int) -> NDArray[np.float64]:
 
 
 def _split_off_header(
-    table: TextTable, stated: Sequence[int | str]
-) -> tuple[TextTable, list[str]]:
+    table: TextRows, stated: Sequence[int | str]
+) -> tuple[TextRows, list[str]]:
     """Return the rows below titles and header, and the columns' names, if any."""
     top = table.cells[:MOST_TITLES].tolist()
     is_full = [sum(map(bool, row)) > 2 for row in top]
@@ -136,7 +136,7 @@ def _columns_by_name(names: list[str], where: str) -> list[int]:
     return times + ends
 
 
-def _check_peer_columns(table: TextTable, time: int, i: int, j: int) -> None:
+def _check_peer_columns(table: TextRows, time: int, i: int, j: int) -> None:
     """Refuse a trace whose supposed time looks more like a peer than one peer does."""
     stated = _peer_likeness(table, i, j)
     time_last = _peer_likeness(table, time, i)
@@ -150,7 +150,7 @@ def _check_peer_columns(table: TextTable, time: int, i: int, j: int) -> None:
     table.reject(0, needed, f"column {other} may be the time, so {_STATE}")
 
 
-def _check_short_trace(table: TextTable) -> None:
+def _check_short_trace(table: TextRows) -> None:
     """Refuse a trace without a header that is too short to contradict ``time i j``.
 
     It passes if no other column can be the time, or if only the second and the third
@@ -170,7 +170,7 @@ def _check_short_trace(table: TextTable) -> None:
         )
 
 
-def _peer_likeness(table: TextTable, a: int, b: int) -> float:
+def _peer_likeness(table: TextRows, a: int, b: int) -> float:
     """Return how much two columns look like peers, from 0 to 1.
 
     Columns of peers have the same names, but not in the same row. The likeness is the

@@ -21,7 +21,7 @@ from dfl_unlearn.topology.readers.node_name_order import (
 )
 from dfl_unlearn.topology.readers.text_table import (
     MOST_TITLES,
-    TextTable,
+    TextRows,
     columns_named,
     find_separator,
     read_table,
@@ -103,7 +103,7 @@ def _edges_with_dictionaries(text: str, where: str) -> EdgeArrays:
     return replace(edges_from_networkx(graph), directed=False, vertices=None)
 
 
-def _find_header(table: TextTable) -> int | None:
+def _find_header(table: TextRows) -> int | None:
     """Return the row that names both ends, unless peers have these names."""
     for k, row in enumerate(table.cells[:MOST_TITLES]):
         ends = [columns_named(end, row)[:1] for end in (TAIL, HEAD)]
@@ -114,7 +114,7 @@ def _find_header(table: TextTable) -> int | None:
     return None
 
 
-def _named_edges(table: TextTable, names: list[str]) -> EdgeArrays:
+def _named_edges(table: TextRows, names: list[str]) -> EdgeArrays:
     width = max(k + 1 for k, name in enumerate(names) if name)
     is_wider = (table.cells[:, width:] != "").any(axis=1)
     table.refuse(is_wider, f"{width} columns as the header has", "name all columns")
@@ -125,7 +125,7 @@ def _named_edges(table: TextTable, names: list[str]) -> EdgeArrays:
     return replace(links, directed=directed)
 
 
-def _plain_edges(table: TextTable, *, strict: bool) -> EdgeArrays:
+def _plain_edges(table: TextRows, *, strict: bool) -> EdgeArrays:
     later_ends = set(table.cells[1:, :2].flat)
     if later_ends and all(map(is_number, later_ends)):
         is_header = not any(map(is_number, table.cells[0]))  # with unknown names
@@ -145,7 +145,7 @@ def _plain_edges(table: TextTable, *, strict: bool) -> EdgeArrays:
     return _with_weights(links, table, [2] if table.cells.shape[1] > 2 else [])
 
 
-def _reject_other_layouts(table: TextTable, links: EdgeArrays) -> None:
+def _reject_other_layouts(table: TextRows, links: EdgeArrays) -> None:
     """Refuse a first line of counts, lists of neighbours and contact traces."""
     cells, first = table.cells, list(filter(None, table.cells[0]))
     if len(first) == 2 and all(map(is_count, first)):
@@ -173,7 +173,7 @@ def _reject_other_layouts(table: TextTable, links: EdgeArrays) -> None:
         table.reject(0, _NEEDED, f"read a trace with load_contacts; {_NAME_THEM}")
 
 
-def _with_weights(links: EdgeArrays, table: TextTable, named: list[int]) -> EdgeArrays:
+def _with_weights(links: EdgeArrays, table: TextRows, named: list[int]) -> EdgeArrays:
     """Return the edges with the weights in the first of the named columns, if any."""
     if not named:
         return links

@@ -35,7 +35,7 @@ _COMMENT = re.compile(rf"(?m)^[ \t]*(?:#+$|(?!{_ERROR})(?:[#%]|//).*)")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class TextTable:
+class TextRows:
     """The non-empty rows of a text file.
 
     Attributes:
@@ -69,7 +69,7 @@ class TextTable:
         tails, heads = codes.reshape(2, -1)
         return EdgeArrays(names=list(names), tails=tails, heads=heads, lines=self.lines)
 
-    def below(self, rows: int, header: int = -1) -> TextTable:
+    def below(self, rows: int, header: int = -1) -> TextRows:
         """Drop the first rows, and warn of each that is not the header.
 
         A row that may be data, because it has names of later rows, is refused.
@@ -122,7 +122,7 @@ def find_separator(lines: Sequence[str]) -> str | None:
     return next((mark for mark in counts if 2 * counts[mark] > len(lines)), None)
 
 
-def read_table(text: str, where: str) -> TextTable:
+def read_table(text: str, where: str) -> TextRows:
     """Split a text into cells, without its empty rows and empty last columns."""
     import pandas as pd
 
@@ -160,7 +160,7 @@ def read_table(text: str, where: str) -> TextTable:
     cells = words[codes].reshape(frame.shape)
     rows, columns = np.nonzero(cells != "")
     rows = np.unique(rows)
-    table = TextTable(
+    table = TextRows(
         cells=cells[rows, : columns.max(initial=0) + 1],
         lines=rows + 1,
         where=where,

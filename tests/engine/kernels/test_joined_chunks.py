@@ -24,7 +24,7 @@ FAULTS = FaultPlan(models=(MarkovChurn(p_leave=0.3, p_return=0.4),))
 def joined(config, blocks=range(5)):
     model = models.build("logistic", input_shape=(6,), num_classes=3)
     part = local_training.LocalData.of(DATA, config).part(np.array(blocks), 2)
-    work = local_training.LocalWork(part, model, config, RngTree(0))
+    work = local_training.LocalTraining(part, model, config, RngTree(0))
     return [work.numbers(chunk).tolist() for chunk in work.merged_chunks()]
 
 

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.per_peer_loop import LoopedKernel
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.rounds.local_training import (
     LocalData,
-    LocalWork,
+    LocalTraining,
     peer_objective_weights,
 )
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -351,7 +351,7 @@ def test_a_row_whose_square_overflows_does_not_escape_clipping(
     model = FlatModel(module, "cross-entropy")
     start = model.init(RngTree(0)).to(x)
     params = start[None].clone()
-    LocalWork(data, model, config, RngTree(0)).round(0, np.array([0]), params, None)
+    LocalTraining(data, model, config, RngTree(0)).round(0, np.array([0]), params, None)
     assert float((params - start).norm()) == pytest.approx(moved, rel=1e-4)
 
 

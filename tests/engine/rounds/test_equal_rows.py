@@ -19,7 +19,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.rounds import gossip_averaging
 from dfl_unlearn.engine.rounds.gossip_averaging import EqualRows, as_csr, mix
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.topology.peer_departure import without_peer
@@ -109,7 +109,7 @@ def test_each_worker_forms_one_mean_with_the_bits_of_one_process(products):
     shards = []
     for own, link in zip(blocks, links, strict=True):
         data = LocalData.of(run.data, config).part(own, 4)
-        shards.append(Shard(LocalWork(data, run.model, config, RngTree(0)), config))
+        shards.append(Shard(LocalTraining(data, run.model, config, RngTree(0)), config))
         shards[-1].load(link, run.record.initial[link.own], {}, 0)
         shards[-1].begin(0)
     sent = [{s: shards[s].outgoing_rows(r) for s in links[r].receive} for r in range(3)]

@@ -7,7 +7,7 @@ from networks import blobs, ring_and_star
 
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalTraining
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -45,7 +45,7 @@ def in_parts(config, model, cut):
     links = split_mixing_matrix(TOPOLOGY.weights, peers)
     shards = []
     for blocks, own, one in zip(cut, peers, links, strict=True):
-        work = LocalWork(whole.part(np.array(blocks), 4), model, config, setup.rng)
+        work = LocalTraining(whole.part(np.array(blocks), 4), model, config, setup.rng)
         shards.append(Shard(work, config))
         shards[-1].load(one, state.params[own], {}, 0)
     norms = np.zeros((config.rounds, DATA.n))
@@ -123,7 +123,7 @@ def test_a_shard_follows_a_network_that_changes():
         for t in (first, second)
     ]
     model = models.build("logistic", input_shape=(6,), num_classes=3)
-    work = LocalWork(
+    work = LocalTraining(
         LocalData.of(data, config).part(np.array([0]), 4), model, config, RngTree(0)
     )
     shard = Shard(work, config)

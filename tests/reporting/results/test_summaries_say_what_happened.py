@@ -9,7 +9,7 @@ from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.tuning_record import TuningRecord
 from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
 from dfl_unlearn.experiment.sweeps.tune_trials import ProtocolSearch, TuningTrial
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.reporting.results.table_notes import select_notes
@@ -22,7 +22,7 @@ def trial(method, *texts, label=""):
         method=method,
         seed=0,
         request_id="r0",
-        attempt=Attempt(name=method, label=label, request="r0", certificate=None),
+        attempt=CaseAttempt(name=method, label=label, request="r0", certificate=None),
         scores={"after": {"test-accuracy": 0.9}},
         notes=tuple(Note(text, "wobble") for text in texts),
     )

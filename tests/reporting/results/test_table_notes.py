@@ -7,7 +7,7 @@ import pytest
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.migrations import upgraded
-from dfl_unlearn.reporting.results.attempts import Attempt
+from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.case_notes import (
     CaseNote,
     notes_from_json,
@@ -20,7 +20,7 @@ from dfl_unlearn.reporting.results.trial import Trial
 
 
 def trial(method, seed, *notes, after=0.9, **fields):
-    attempt = Attempt(name=method, label=method, request="r0", certificate=None)
+    attempt = CaseAttempt(name=method, label=method, request="r0", certificate=None)
     scores = {"before": {"test-accuracy": 0.9}, "after": {"test-accuracy": after}}
     fields = {"attempt": attempt, "scores": scores} | fields
     return Trial(method=method, seed=seed, request_id="r0", notes=notes, **fields)

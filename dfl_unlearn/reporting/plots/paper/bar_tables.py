@@ -48,7 +48,7 @@ _SMALLEST = 5  # points
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
 
 
-class Section(NamedTuple):
+class BarTable(NamedTuple):
     """The table of one request or setting; ``retrained`` places the vertical ticks."""
 
     title: str
@@ -59,7 +59,7 @@ class Section(NamedTuple):
 
 
 def draw_tables(
-    figure: Figure, sections: Sequence[Section], notes: Sequence[str]
+    figure: Figure, sections: Sequence[BarTable], notes: Sequence[str]
 ) -> None:
     """Draw the sections below each other; the ``notes`` go into the caption."""
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
@@ -137,7 +137,7 @@ class _TablePainter:
             self.y += self._air
             self.y += self._write(0, self.y, "    ".join(keys), self._small, color=GREY)
 
-    def tables(self, section: Section) -> None:
+    def tables(self, section: BarTable) -> None:
         """Draw a section; columns that have no room continue in a table below."""
         columns = section.columns
         fitting = max(2, int(self.width / scale_length_to_font(0.94)))
@@ -178,7 +178,7 @@ class _TablePainter:
         )
         return names, claims, left, (end - left) / len(columns)
 
-    def _draw_table(self, section: Section) -> None:
+    def _draw_table(self, section: BarTable) -> None:
         """Draw the header, the reference rows and the protocol rows, with rules."""
         rows, columns = section.rows, section.columns
         names, claims, left, step = self._layout(rows, columns)
@@ -229,7 +229,7 @@ class _TablePainter:
         return height
 
     def _draw_bar(
-        self, x: float, width: float, section: Section, k: int, column: Column
+        self, x: float, width: float, section: BarTable, k: int, column: Column
     ) -> None:
         """Draw the bar of row k below its value, with any deviation and reference."""
         row, colour, metric = section.rows[k], section.colours[k], column.metric

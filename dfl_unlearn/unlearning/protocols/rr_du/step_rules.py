@@ -18,7 +18,7 @@ _FIRST_STEP = 0.01  # times 1 + the initial norm; steps then grow geometrically
 _FLUSH_STEPS, _NEGLIGIBLE = 64, 1e-30  # 0.9^64 * 1e-30 is still a normal float32
 
 
-class StepRule(Protocol):
+class WalkStepRule(Protocol):
     """Interface of a rule that turns directions into steps.
 
     ``vectors`` counts the model-sized vectors in the token, including the model.

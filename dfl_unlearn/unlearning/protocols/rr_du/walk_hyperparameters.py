@@ -19,7 +19,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.step_rules import (
     Adam,
     ConstantRate,
     DistanceOverGradients,
-    StepRule,
+    WalkStepRule,
 )
 
 _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
@@ -92,7 +92,7 @@ class WalkSchedule:
         hops = 1 + peers * max(_LEAST_LAPS, math.ceil(steps / peers))
         return WalkSchedule(hops=hops, rows=budget.rows(hops), origin=self.origin)
 
-    def rule(self, protocol: WalkFields, run: TrainedRun) -> StepRule:
+    def rule(self, protocol: WalkFields, run: TrainedRun) -> WalkStepRule:
         """Return a fresh step rule."""
         if self.origin is None:
             if protocol.optimizer == "adam":
