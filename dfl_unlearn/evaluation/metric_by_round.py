@@ -16,7 +16,7 @@ from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.twin.repetition import ledger_for_repetition
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.training.round_observer import observing_rounds
-from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.attempt import carried_out_again
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.stored_protocol import StoredProtocol
 

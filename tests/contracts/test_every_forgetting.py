@@ -200,7 +200,7 @@ def test_slots_that_a_protocol_hands_on_are_dropped(monkeypatch, same_release):
     monkeypatch.setattr(NewtonFisher, "unlearn", careless)
     assert look_alike(NewtonFisher(), *two_worlds("choco-sgd"))
     monkeypatch.setattr(
-        "dfl_unlearn.unlearning.apply.drop_stale_optimizer_state", lambda o: o
+        "dfl_unlearn.unlearning.attempt.drop_stale_optimizer_state", lambda o: o
     )
     assert not look_alike(NewtonFisher(), *two_worlds("choco-sgd"))
 

@@ -23,7 +23,7 @@ from dfl_unlearn.graph.networks.ridge import (
     one_hot_node_labels,
 )
 from dfl_unlearn.simulation.trained_run import TrainedRun
-from dfl_unlearn.unlearning import apply
+from dfl_unlearn.unlearning import attempt
 from dfl_unlearn.unlearning.certificates.shared_assumptions import release_recipients
 from dfl_unlearn.unlearning.protocols.newton import variant_base_class
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -46,12 +46,12 @@ class Fault:
 
 def changed_attempts(**fields):
     """All attempts have these fields, whatever they are."""
-    identify_attempt = apply.identify_attempt
+    identify_attempt = attempt.identify_attempt
 
     def broken(*given):
         return replace(identify_attempt(*given), **fields)
 
-    return mock.patch.object(apply, "identify_attempt", broken)
+    return mock.patch.object(attempt, "identify_attempt", broken)
 
 
 def subtracted_rows():

@@ -4,7 +4,7 @@ import pytest
 from torch import Tensor
 
 from dfl_unlearn.accounting.noise import clip_and_add_noise
-from dfl_unlearn.unlearning import apply
+from dfl_unlearn.unlearning import attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 
 
@@ -30,7 +30,7 @@ def noise_of(
 
 def share_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give all attempts the same noise, so that their outcomes can be compared."""
-    monkeypatch.setattr(apply, "attempt_branch", lambda *_: "")
+    monkeypatch.setattr(attempt, "attempt_branch", lambda *_: "")
     monkeypatch.setattr(
         clip_and_add_noise,
         "simulated_unit_noise",

@@ -28,7 +28,7 @@ from dfl_unlearn.cli.output import CommonOptions, print_outcome
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.models.curvature import natural_gradient_refit
-from dfl_unlearn.unlearning import apply, quick_sample, recovery_curve
+from dfl_unlearn.unlearning import attempt, quick_sample, recovery_curve
 from dfl_unlearn.unlearning.request_screening import Screening
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
@@ -246,7 +246,7 @@ def test_a_large_summary_uses_one_named_subset(non_iid, monkeypatch):
 
 def test_the_check_changes_nothing_but_the_notes(non_iid, monkeypatch):
     checked = unlearn(non_iid, REQUEST, "newton-fisher")
-    monkeypatch.setattr(apply, "add_accuracy_loss_note", lambda outcome, _: outcome)
+    monkeypatch.setattr(attempt, "add_accuracy_loss_note", lambda outcome, _: outcome)
     unchecked = unlearn(non_iid, REQUEST, "newton-fisher")
     assert checked.notes[:-1] == unchecked.notes != checked.notes
     assert checked.state.params.equal(unchecked.state.params)

@@ -20,7 +20,7 @@ from dfl_unlearn.models.curvature import subsampled_newton
 from dfl_unlearn.simulation import trained_run
 from dfl_unlearn.simulation.after_requests import later_retraining
 from dfl_unlearn.simulation.after_requests.light_cone import light_cone_peer_mask
-from dfl_unlearn.unlearning import apply
+from dfl_unlearn.unlearning import attempt, charges
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
@@ -273,7 +273,8 @@ def test_a_certificate_that_is_never_lowered_is_found(tmp_path, monkeypatch):
 
 
 def test_a_ledger_that_misses_a_release_is_found(tmp_path, monkeypatch):
-    monkeypatch.setattr(apply, "charge_samples_read", lambda *arguments: None)
+    for module in attempt, charges:
+        monkeypatch.setattr(module, "charge_samples_read", lambda *arguments: None)
     checker = Checker(Player("private, clipped hard", tmp_path))
     checker.check((plain("fed-quit"),))
     assert [fault for fault, _ in checker.faults] == [

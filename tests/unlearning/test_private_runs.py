@@ -302,7 +302,9 @@ def test_a_restart_that_repeated_the_noise_of_training_ends_the_group_guarantee(
     assert unlearn(after_restart(), REQUESTS[1], "dp-gossip").certificate
     # Stored runs exist whose attempts had no key, and so no noise of their own.
     with monkeypatch.context() as patch:
-        patch.setattr("dfl_unlearn.unlearning.apply.identify_attempt", lambda *_: None)
+        patch.setattr(
+            "dfl_unlearn.unlearning.attempt.identify_attempt", lambda *_: None
+        )
         repeated = after_restart()
     with pytest.raises(SensitivityUnprovenError):
         unlearn(repeated, REQUESTS[1], "dp-gossip")

@@ -27,7 +27,7 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.failures.plan import MessageLoss
 from dfl_unlearn.errors import MissingInputError, StoreCorruptError
 from dfl_unlearn.unlearning import quick_sample, recovery_curve
-from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.attempt import carried_out_again
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 PEER = ForgetRequest.whole_peer(1)

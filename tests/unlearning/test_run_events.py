@@ -39,7 +39,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeSums
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import retrain
-from dfl_unlearn.unlearning import apply
+from dfl_unlearn.unlearning import attempt, charges
 from dfl_unlearn.unlearning.contracts import protocols
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -328,7 +328,10 @@ def test_a_stored_private_request_replays_with_its_noise_and_entries(
 ):
     run = trained(PRIVATE)
     with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(apply, "charge_samples_read", lambda *arguments: None)
+        for module in attempt, charges:
+            earlier_version.setattr(
+                module, "charge_samples_read", lambda *arguments: None
+            )
         earlier_version.setattr(
             PrivacyLedger,
             "_next_key",

@@ -15,7 +15,7 @@ from dfl_unlearn.evaluation.twin.replacements import Replacements
 from dfl_unlearn.simulation.repeated_training import train_again
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.early_stopping import with_fixed_lr_schedule
-from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.attempt import carried_out_again
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.requests.repeatable_request import RepeatableRequest

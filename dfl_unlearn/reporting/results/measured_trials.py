@@ -27,8 +27,8 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.convergence_warnings import is_score_clearly_better
 from dfl_unlearn.simulation.training.learning_check import not_learned_note
-from dfl_unlearn.unlearning.apply import describe_weak_delta
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.outcome_notes import describe_weak_delta
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
 from dfl_unlearn.unlearning.summary.forgetting_scores import (
