@@ -5,7 +5,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, ClassVar, Literal, get_args
+from typing import Any, ClassVar, Literal, cast, get_args
 
 import numpy as np
 import torch
@@ -312,9 +312,10 @@ class SimulationConfig:
         precision: ``bfloat16`` runs the matrix products and convolutions of local steps
             in that type, by PyTorch's autocast. Parameters, the loss, updates, messages
             and evaluation stay in float32.
-        device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
-            use the same batches, and results agree up to floating-point precision,
-            except that torch's dropout layers draw other masks on a GPU.
+        device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``, also
+            as a ``torch.device``. All use the same batches, and results agree up to
+            floating-point precision, except that torch's dropout layers draw other
+            masks on a GPU.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
         threads: Number of CPU threads in training, unlearning and evaluation; affects
@@ -383,7 +384,7 @@ class SimulationConfig:
     deterministic kernel, digests may vary. Language models, dropout, layer-wise
     optimizers and recurrent layers (without cuDNN) run one peer at a time. Callbacks
     receive rounds in groups, because the host waits for the device only in each step of
-    Adafactor and each round after a forget request.
+    Adafactor, in asynchronous training, and in each round after a forget request.
 
     Noise, the corrections of convex models, exact influence and the classifiers of
     attacks stay on the CPU, and evaluation copies the models there. A machine without
@@ -454,6 +455,8 @@ class SimulationConfig:
         if not is_unstated(self.dtype):
             validate.one_of(("float32", "float64"), dtype=self.dtype)
         validate.one_of(get_args(Precision), precision=self.precision)
+        if isinstance(given := cast(object, self.device), torch.device):
+            object.__setattr__(self, "device", str(given))
         validate.of_type(str, device=self.device)
         if not re.fullmatch(r"cpu|cuda(:[0-9]{1,3})?", self.device):
             raise InvalidArgumentError(
