@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 
 import numpy as np
+from torch import Tensor
 
 from dfl_unlearn.engine.backend import InProcessBackend, RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -62,7 +63,7 @@ class Inline(InProcessBackend):
             self._begin_round(t)
             loss, norms = self._shard.finish(t, {})
         self._round = t + 1
-        self.recorder.after(t, loss, norms, lambda: self.gather().params)
+        self.recorder.after(t, loss, norms, self._checkpoint)
         return RoundInfo(
             round=self._round,
             loss=loss,
@@ -70,6 +71,12 @@ class Inline(InProcessBackend):
             seconds=time.perf_counter() - began,
             faults=self._fault_counts(t),
         )
+
+    def _checkpoint(self) -> Tensor:
+        """Return the models for the record, which stores a common one only once."""
+        if (model := self._shard.common_model()) is None:
+            return self.gather().params
+        return model.expand(len(self._everyone), -1)
 
     def _begin_round(self, t: int) -> ShardFaults | None:
         """Run round t up to the mixing, with its graph; return its faults."""
