@@ -30,7 +30,7 @@ def test_one_line_stands_for_the_whole_ledger(heads, tmp_path, is_erased):
         dfl.load_run(tmp_path, data=blobs([12, 7, 9])).erase()
     for count, (file, head) in enumerate(heads.items(), start=1):
         ledger = PrivacyLedger.load(file)
-        assert (ledger.head, len(ledger.entries)) == (head, count)
+        assert (ledger.verify(), len(ledger.entries)) == (head, count)
         assert len(file.read_bytes().splitlines()) == 1
 
 
