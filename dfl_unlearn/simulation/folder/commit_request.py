@@ -170,11 +170,11 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
         _remove_with_checkpoints(folder, before)
         for name in ("state", "personal"):  # these have been copied to the run
             _remove_with_checkpoints(folder, [folder.path(f"{at}/{name}.safetensors")])
-    _log_event(folder, after, "committed", detail)
-    write_manifest(folder, after)
     # Whole copies would grow with the square of the requests; the last line names one.
     last = folder.read_bytes(LEDGER).splitlines(keepends=True)[-1:]
     folder.write_bytes(f"{at}/{LEDGER}", b"".join(last))
+    _log_event(folder, after, "committed", detail)
+    write_manifest(folder, after)
 
 
 def _copy_state(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
@@ -259,7 +259,7 @@ def _copy_ledger(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
     place = folder.path(f"{at}/{LEDGER}")
     PrivacyLedger.load(place, expected_head=(int(seq), str(digest)))
     charged = place.read_bytes()
-    if folder.read_bytes(LEDGER) != charged:
+    if not folder.read_bytes(LEDGER).endswith(charged):  # it may be its last line
         folder.write_bytes(LEDGER, charged)
 
 
