@@ -281,16 +281,31 @@ class SweepLines:
     @cached_property
     def frame_columns(self) -> Mapping[str, Mapping[Group, Any]]:
         """The columns of a study's frame, with each group's value after the request."""
-        rows = [result.rows["after"] for result in self.results.values()]
+        return self._frame_columns_in("after")
+
+    @cached_property
+    def _reference_columns(self) -> Mapping[str, Mapping[Group, Any]]:
+        return self._frame_columns_in("reference")
+
+    def _frame_columns_in(self, world: World) -> dict[str, dict[Group, Any]]:
+        results = {group: x for group, x in self.results.items() if world in x.rows}
+        rows = [result.rows[world] for result in results.values()]
         metrics = list(dict.fromkeys(metric for row in rows for metric in row.cells))
         frame = rows_to_frame(rows, metrics, pooled=True)
         frame["name"] = [row.name for row in rows]
-        firsts = (result.trials[0] for result in self.results.values())
+        firsts = (result.trials[0] for result in results.values())
         frame["setting"] = [self.view.names.title(t.case, t.request) for t in firsts]
         return {
-            str(name): dict(zip(self.results, column.tolist(), strict=True))
+            str(name): dict(zip(results, column.tolist(), strict=True))
             for name, column in frame.items()
         }
+
+    def value_of_reference(self, line: SummaryLine, axis: str) -> Any:
+        """Return the value of a line's retrained models on an axis; "" if none."""
+        if axis not in self._further_columns or axis in line.result.trials[0].facts:
+            return line.setting[axis]
+        value = self._reference_columns.get(axis, {}).get(line.group)
+        return _or_blank(None if value == math.inf else value)
 
     @cached_property
     def points_by_case(self) -> Mapping[str, Place]:

@@ -97,16 +97,27 @@ def protocol_curves_along_axis(
             curves.append(SweepCurve(name, tuple(map(place, part)), tuple(part), world))
         flat = [line for line in members if _lacks(sweep, line, axis)]
         curves += _level_curves(sweep, flat, axis, world, setting)
-        plain = [line for line in own if not line.group[1].startswith(BASELINES)]
-        plain = [p for p in plain if world == "after" and "reference" in p.worlds]
-        first = min((line.group[1] for line in plain), default="")
-        means = {
-            place(p): p.worlds["reference"].mean for p in plain if p.group[1] == first
-        }
-        points = np.array(sorted(means.items())).T
-        retrained = [Series("retrained", *points)] if means else []
+        retrained = _retrained_along(sweep, own, scale) if world == "after" else []
         layers.append(CurveLayer(setting, tuple(curves), retrained))
     return scale, layers
+
+
+def _retrained_along(
+    sweep: SweepLines, lines: Sequence[SummaryLine], scale: AxisScale
+) -> list[Series]:
+    """Return the first protocol's retrained reference, if it has a place on the axis.
+
+    Along a result, such as a cost, it lies at its own value and not at the protocol's.
+    """
+    plain = [line for line in lines if not line.group[1].startswith(BASELINES)]
+    plain = [line for line in plain if "reference" in line.worlds]
+    first = min((line.group[1] for line in plain), default="")
+    means = {}
+    for line in (line for line in plain if line.group[1] == first):
+        value = sweep.value_of_reference(line, scale.axis)
+        if value != "" and (scale.kind != "names" or value in scale.values):
+            means[scale.coordinate_of(value)] = line.worlds["reference"].mean
+    return [Series("retrained", *np.array(sorted(means.items())).T)] if means else []
 
 
 def varied_along(sweep: SweepLines, curves: Iterable[Sequence[SummaryLine]]) -> str:

@@ -166,3 +166,26 @@ def test_protocols_share_one_heat_map_and_have_the_names_of_the_table():
     drawn = sorted(panel.images[0].get_array().ravel())
     assert drawn == sorted(figure.frame()["mean"].dropna())
     assert "salun (no certificate)" in legend(result.plot(None, "gap-cost"))
+
+
+@pytest.mark.long
+def test_the_reference_lies_at_its_own_value_of_a_result():
+    result = dfl.benchmark(
+        ["ring", "complete"],
+        peers=4,
+        rounds=10,
+        trainer=dfl.DpGossip(epsilon=4),
+        request=dfl.ForgetRequest.samples(1, range(20)),
+        protocols=[dfl.FineTune(rounds=2)],
+        progress=False,
+    )
+
+    def places(axis):
+        frame = plot(result, "lines", axis=axis, metric="test-accuracy").frame()
+        return {name: sorted(own[axis]) for name, own in frame.groupby("series")}
+
+    own = result.to_frame().groupby("method")["retain-accuracy"].agg(sorted)
+    assert own["fine-tune"] != own["retrained"]
+    assert places("retain-accuracy") == own.drop("before").to_dict()
+    assert list(places(BYTES)) == list(places("retained-epsilon")) == ["fine-tune"]
+    assert places("requester-degree") == {"fine-tune": [2, 3], "retrained": [2, 3]}
