@@ -193,10 +193,16 @@ def _place_names(
     turn = np.pi / 12 * np.array(sorted(range(24), key=lambda k: k % 6 != 0))
     ways = np.stack([np.sin(turn), -np.cos(turn)], axis=1)  # first below the node
     nodes, centres, reaches = KDTree(at), np.empty((0, 2)), np.empty((0, 2))
-    for i, given in names.items():
-        name = wrap_label(given, scale_length_to_font(1.1))
+    # Where all are named, long lines come second, and take no place next to a node.
+    attempts = [(i, _LEADERS[:1]) for i in names if len(at) <= _ALL_NAMED]
+    attempts += [(i, _LEADERS if i in marked else _LEADERS[:1]) for i in names]
+    placed = set()
+    for i, leaders in attempts:
+        if i in placed:
+            continue
+        name = wrap_label(names[i], scale_length_to_font(1.1))
         reach = np.array(_text_box(at[i], name, small_font_size()).size) / 2
-        far = np.array(_LEADERS if i in marked else _LEADERS[:1])[:, None, None]
+        far = np.array(leaders)[:, None, None]
         outward = ways * (sizes[i] / 2 + 2 + far) + (2 * ways).clip(-1, 1) * reach
         tried = (at[i] + outward).reshape(-1, 2).clip(reach - half, half - reach)
         gaps = np.abs(tried[:, None] - at) - reach
@@ -211,12 +217,16 @@ def _place_names(
         cost[distances[:, i] < sizes[i] / 2] = np.inf
         clash = np.abs(tried[:, None] - centres) < reach + reaches + (2, 0)
         cost[clash.all(axis=2).any(axis=1)] = np.inf
+        # A line that runs under another name would seem to end there.
+        under = np.abs(lines[:, :, None] - centres) < reaches
+        cost[under.all(axis=3).any(axis=(0, 2))] = np.inf
         if np.isfinite(cost.min()) and (reach <= half).all():
             middle = tried[cost.argmin()]
             # Keep later names off the line to the node, too.
             line = np.linspace(at[i], middle, 12 if i in marked else 0).reshape(-1, 2)
             centres = np.concatenate([centres, [middle], line])
             reaches = np.concatenate([reaches, [reach], np.zeros_like(line)])
+            placed.add(i)
             yield i, name, Bbox([middle - reach, middle + reach])
 
 
