@@ -272,7 +272,8 @@ def _with_settings(by_title: Mapping[str, Note], settings: int) -> Note:
     likewise = "; ".join(title for title, _ in others)
     if len(others) > _MOST_TITLES:
         likewise = counted(len(others), "more setting")
-    likewise = likewise and f", and likewise {likewise}"
+    how = "likewise" if len(set(by_title.values())) == 1 else "with other details"
+    likewise = likewise and f", and {how} {likewise}"
     return _extended(note, f"This concerns {title}{likewise}.")
 
 

@@ -45,9 +45,11 @@ def test_a_note_says_which_runs_and_settings_it_concerns():
     (note,) = notes_of(path=calm, ring=ring, star=star)
     assert note == (
         "slow: It wobbles by 2. This holds for seed 7; 2 of 3 runs have such a note. "
-        "This concerns ring, and likewise star. Hold it."
+        "This concerns ring, and with other details star. Hold it."
     )
     assert (note.kind, note.advice) == ("wobble", "Hold it.")
+    (same,) = notes_of(path=calm, ring=star, star=star)
+    assert "This concerns ring, and likewise star." in same
 
 
 def test_methods_share_a_text_and_advice_is_given_once():
