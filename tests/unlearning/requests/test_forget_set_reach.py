@@ -185,6 +185,23 @@ def test_retraining_does_not_cover_copies_in_a_separate_test_table(tmp_path):
     assert not first_line(run, tmp_path / "run").endswith("(exact)")
 
 
+def test_a_condition_names_the_test_rows_that_equal_forgotten_rows():
+    inputs = 20 * np.random.default_rng(1).normal(size=(120, 2)) + 100
+    table = pd.DataFrame(inputs, columns=["a", "b"]).assign(y=np.arange(120) % 2)
+
+    def certificate(test):
+        data = dfl.PeerData.from_table(
+            table[:90], "y", peers=3, test=test, classes=[0, 1]
+        )
+        run = dfl.simulate("path", data, "logistic", rounds=4)
+        return dfl.unlearn(run, ForgetRequest.whole_peer(1), "retrain").certificate
+
+    (condition,) = certificate(table[80:]).conditions.values()
+    assert "test rows that equal forgotten rows" in condition.note
+    assert "without the rows that equal a training row" in condition.note
+    assert certificate(table[90:]).status == "exact"
+
+
 def test_retraining_covers_an_adaptive_request_only_conditionally(tmp_path):
     run = dfl.simulate("ring", with_a_rare_class(num_classes=3), "logistic", rounds=4)
     adaptive = replace(FEW, adaptive=True)
