@@ -9,6 +9,8 @@ from dfl_unlearn import (
     AtPeer,
     FineTune,
     ForgetRequest,
+    LocalSteps,
+    MessageLoss,
     ProtocolContext,
     simulate,
     unlearn,
@@ -83,3 +85,12 @@ def test_a_sum_of_costs_has_the_most_peers_that_are_known():
     two, three = Cost(computing_peers=2), Cost(computing_peers=3)
     assert (Cost() + two + three + Cost()).computing_peers == 3
     assert (Cost() + Cost()).computing_peers is None
+
+
+@pytest.mark.parametrize("faults", [{}, {"faults": MessageLoss(p=0)}])
+def test_half_a_gradient_per_round_is_not_rounded_away(faults):
+    local = LocalSteps(steps=1, batch_size=32)
+    data = blobs([33, 40, 32])
+    run = simulate("path", data, "logistic", rounds=20, local=local, **faults)
+    # The remaining peers make ten passes over their samples, in two batches each.
+    assert unlearn(run, PEER, "retrain").cost.gradient_evaluations == 10 * (33 + 40)

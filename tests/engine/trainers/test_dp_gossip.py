@@ -312,7 +312,7 @@ def test_more_rounds_are_charged_before_they_begin():
     assert (first.mechanism.steps, second.mechanism.steps) == (4, 3)
     assert (first.stream, second.round) == ("train-noise/*/training/0/0", 4)
     assert first.stream != second.stream
-    assert gradients == 3 * samples_per_round(run.data, run.config)
+    assert gradients == round(3 * 0.5 * sum(SIZES))
     assert samples_per_round(run.data, run.config) == round(0.5 * sum(SIZES))
     outcome = unlearn(run, ForgetRequest.samples(peer=0, indices=[1]), "fine-tune")
     assert [e.mechanism.steps for e in outcome.ledger.entries] == [4, 3, 1]
