@@ -7,9 +7,10 @@ import pytest
 from networks import blobs, full_batch
 
 import dfl_unlearn as dfl
+from dfl_unlearn.evaluation.stream_results import Capacity
 from dfl_unlearn.reporting.html.sweeps.summary_text import describe_range
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
-from dfl_unlearn.reporting.results.trial import Trial
+from dfl_unlearn.reporting.results.trial import StreamSteps, Trial
 from dfl_unlearn.reporting.scales.ticks import spread_ends
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -35,6 +36,28 @@ def test_a_headline_uses_a_column_that_every_run_has(second, expected):
         for seed, scores in enumerate(runs)
     ]
     assert expected in describe_range([("", merge_trials(trials))])
+
+
+@pytest.mark.parametrize(
+    ("bound", "expected"),
+    [
+        (0, "is 0 (ended) or at least 0 (open)."),
+        (2, "ranges from 0 (ended) to at least 2 (open)."),
+    ],
+)
+def test_a_capacity_and_an_equal_lower_bound_are_no_range(bound, expected):
+    capacities = {"ended": Capacity(0, "refused"), "open": Capacity(bound, "")}
+    trials = [
+        Trial(
+            method=name,
+            seed=0,
+            request_id="stream",
+            scores={"after": {"capacity": capacity.requests}},
+            stream=StreamSteps((), (), capacity, 2),
+        )
+        for name, capacity in capacities.items()
+    ]
+    assert describe_range([("", merge_trials(trials))]).endswith(expected)
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,11 @@ def describe_range(settings: Sequence[tuple[str, Sequence[Row]]]) -> str:
         for value in (_mean(scored[k][0], column) for k in (0, -1))
     )
     when = "" if scored[0][0].is_training else " after unlearning"
-    span = f"is {low}" if low == high else f"ranges from {low} to {high}"
+    span = f"ranges from {low} to {high}"
+    if low == high:
+        span = f"is {low}"
+    elif scored[0][0].scores[metric] == scored[-1][0].scores[metric]:
+        span = f"is {low} or {high}"  # a value and an equal lower bound are no range
     return f"The {_OF_STREAMS.get(metric, column.title + when)} {span}."
 
 
