@@ -48,7 +48,7 @@ def stream_curves(trials: Sequence[Trial]) -> list[RequestCurve]:
     for name, own in grouped((t.method, t) for t in trials if t.stream).items():
         ends = [(t, t.stream) for t in own if t.stream]
         rows = merged_steps([stream.steps for _, stream in ends])
-        label = ends[0][1].label
+        label = own[0].protocol
         curve = RequestCurve(
             name=name,
             method=rows[0].styled_name if rows else ProtocolName.of(name, label),

@@ -56,6 +56,7 @@ def _method_row(trials: Sequence[Trial]) -> Row:
     done = tuple(trial for trial in trials if trial.has_result)
     return Row(
         method=trials[0].method,
+        label=trials[0].protocol,
         world="after",
         cells=_cells(map(_scores_and_costs, done)),
         facts=_cells(map(_facts_and_preparation, done)),

@@ -78,6 +78,7 @@ def stream_trials[T: Trial](results: StreamResults, blank: T) -> Iterator[T]:
         yield replace(
             blank,
             method=stream.name,
+            protocol=stream.label,
             attempt=attempt,
             scores=scores,
             measurements={
@@ -91,7 +92,7 @@ def stream_trials[T: Trial](results: StreamResults, blank: T) -> Iterator[T]:
             notes=tuple(found),
             setting_notes=notes,
             reason=_reason(stream) if stream.error else "",
-            stream=StreamSteps(steps, retrained, capacity, count, stream.label),
+            stream=StreamSteps(steps, retrained, capacity, count),
         )
 
 

@@ -59,7 +59,6 @@ class StreamSteps(NamedTuple):
     reference: Sequence[Trial]
     capacity: Capacity | None  # None without a reference
     length: int  # the number of requests, served or not
-    label: str  # the protocol's, whatever the user calls it
 
     @property
     def is_lower_bound(self) -> bool:
@@ -73,6 +72,7 @@ class Trial:
 
     Attributes:
         method: The protocol's label, with the settings that tell it from others.
+        protocol: The protocol's label, where there may be no ``attempt`` to give it.
         seed: The seed of the run.
         request_id: Id of the request executed; ``each-peer`` has one per peer.
         kind: The request's kind, as an experiment names it.
@@ -93,6 +93,7 @@ class Trial:
     """
 
     method: str
+    protocol: str = ""
     seed: int
     request_id: str = ""
     kind: str = ""

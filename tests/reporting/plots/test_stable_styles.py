@@ -112,3 +112,14 @@ def test_a_protocol_that_serves_no_request_keeps_its_colour_and_claims_nothing()
     [key] = (key for key in keys if key.get_label().startswith("Ours"))
     assert to_hex(key.get_color()) == method_styles(["fed-eraser"])["fed-eraser"].colour
     assert key.get_markerfacecolor() == "none"
+
+
+@pytest.mark.long
+def test_a_protocol_that_a_sweep_refuses_keeps_its_style_and_takes_no_other():
+    named = {"retrain": "fed-eraser", "Gold": "retrain"}  # refuses samples
+    result = dfl.benchmark(
+        GRAPH, data(), request=REQUESTS["samples"], protocols=named, rounds=2
+    )
+    usual = method_styles(["fed-eraser", "retrain"])
+    assert result.styles["retrain"] == usual["fed-eraser"]
+    assert result.styles["Gold"] == usual["retrain"]
