@@ -40,6 +40,7 @@ from dfl_unlearn.cli.commands import (
     unlearn,
 )
 from dfl_unlearn.cli.import_user_components import import_file
+from dfl_unlearn.cli.options import common_options
 from dfl_unlearn.cli.output import (
     common,
     escape_unencodable_output,
@@ -53,13 +54,20 @@ from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceEr
 __all__ = ["app", "main"]
 
 _OWN_PROCESS = "own process"  # running as a program, not called from other code
+_WITHOUT = {
+    "erase": ("as_json",),
+    "graph": ("runs",),
+    "language": ("runs",),
+    "ledger": ("quiet",),
+    "list": ("runs", "quiet"),
+}
+"""The common options that a command does not accept."""
 
 
 class _Command(TyperCommand):
     """A command that runs the files of ``--import``, and stores options in ``common``.
 
-    A command only declares ``--import``, and those of ``--runs``, ``--json``,
-    ``--quiet`` and ``--debug`` that it accepts.
+    It gets the ``common_options`` that it does not declare, after its own.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -69,6 +77,9 @@ class _Command(TyperCommand):
         for param in self.params:
             if param.param_type_name == "argument":
                 vars(param)["help"] = declared[str(param.name)].__metadata__[0].help
+        known = {*declared, *_WITHOUT.get(str(self.name), ())}
+        self._added = [x for x in common_options() if x.name not in known]
+        self.params += self._added
 
     def invoke(self, ctx: Any) -> Any:
         runs = ctx.params.get("runs")
@@ -77,6 +88,8 @@ class _Command(TyperCommand):
         common.quiet = bool(ctx.params.get("quiet")) or common.as_json
         common.debug = bool(ctx.params.get("debug"))
         files = ctx.params["imports"] or ()
+        for param in self._added:
+            del ctx.params[param.name]
         for file in files:
             import_file(file)
         if ctx.obj == _OWN_PROCESS and self.name == "demo" and not files:

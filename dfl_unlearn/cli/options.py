@@ -1,9 +1,10 @@
 """Options shared by several commands."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.main import get_command
 
 Runs = Annotated[
     Path | None,
@@ -66,3 +67,19 @@ Seed = Annotated[
         "everything else follows seed 0."
     ),
 ]
+
+
+def common_options() -> list[Any]:
+    """Return the parameters that no command needs to read itself."""
+    app = typer.Typer(add_completion=False)
+
+    @app.command()
+    def declare(
+        runs: Runs = None,
+        as_json: AsJson = False,
+        quiet: Quiet = False,
+        debug: Debug = False,
+        imports: Imports = None,
+    ) -> None: ...
+
+    return get_command(app).params

@@ -13,7 +13,7 @@ from dfl_unlearn.cli.locate_and_run import (
     find_run_folder,
     with_execution_options,
 )
-from dfl_unlearn.cli.options import AsJson, Debug, Imports, Large, Quiet, Runs
+from dfl_unlearn.cli.options import Large
 from dfl_unlearn.cli.output import (
     common,
     print_error,
@@ -50,11 +50,6 @@ def audit(
         str | None, typer.Option(metavar="ID", help="Audit only this request, e.g. r0.")
     ] = None,
     allow_large: Large = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Test certificates empirically with a privacy audit.
 

@@ -14,7 +14,6 @@ from dfl_unlearn.cli.commands.sweep import parse_seeds, resumable
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
-    Imports,
     Jobs,
     Quiet,
     RayAddress,
@@ -110,7 +109,6 @@ def benchmark(
         bool,
         typer.Option("--noise-floor", help="Add an independently seeded retraining."),
     ] = False,
-    imports: Imports = None,
 ) -> None:
     """Compare protocols over settings and seeds; write the table as LaTeX and Markdown.
 

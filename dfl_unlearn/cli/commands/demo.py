@@ -13,18 +13,7 @@ from dfl_unlearn.cli.locate_and_run import (
     run_and_print,
     with_execution_options,
 )
-from dfl_unlearn.cli.options import (
-    AsJson,
-    Debug,
-    Engine,
-    Imports,
-    Large,
-    Quiet,
-    RayAddress,
-    RayAllowRemote,
-    Runs,
-    Workers,
-)
+from dfl_unlearn.cli.options import Engine, Large, RayAddress, RayAllowRemote, Workers
 from dfl_unlearn.cli.output import common, print_info
 
 
@@ -35,11 +24,6 @@ def demo(
     allow_large: Large = False,
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Plant a backdoor at one of 8 peers, then unlearn that peer's data.
 
@@ -54,7 +38,7 @@ def demo(
         engine, workers, ray_address, ray_allow_remote, allow_large
     )
     experiment = with_execution_options(experiment, options)
-    if not as_json:
+    if not common.as_json:
         print_info("\n".join(paragraph(INTRODUCTION)))
     with computed_ahead(run_examples) as ahead:
         examples = cache(lambda: ahead() or run_examples())

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from dfl_unlearn.cli.locate_and_run import find_run_folder
-from dfl_unlearn.cli.options import Debug, Imports, Quiet, RunName, Runs
+from dfl_unlearn.cli.options import RunName
 from dfl_unlearn.cli.output import print_even_if_quiet, print_info
 from dfl_unlearn.errors import RefusedError
 
@@ -14,10 +14,6 @@ from dfl_unlearn.errors import RefusedError
 def erase(
     run_name: RunName,
     yes: Annotated[bool, typer.Option("--yes", help="Erase without asking.")] = False,
-    runs: Runs = None,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Erase the files of a run that depend on its committed forget sets.
 

@@ -12,7 +12,7 @@ import typer
 from dfl_unlearn._core.peer_names import format_peers
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.commands.report import write_flower_app_report
-from dfl_unlearn.cli.options import AsJson, Debug, Imports, Large, Quiet, Runs, Seed
+from dfl_unlearn.cli.options import Large, Seed
 from dfl_unlearn.cli.output import (
     common,
     print_even_if_quiet,
@@ -62,11 +62,6 @@ def flower(
         ),
     ] = None,
     allow_large: Large = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Train a Flower app without its server and trace the influence of a peer.
 
@@ -81,7 +76,7 @@ def flower(
     from dfl_unlearn.simulation.training.memory_estimate import skip_memory_checks
 
     config = {".".join(k): value for k, value in map(parse_override, settings or ())}
-    check_output_folder(out or runs_root(runs), shared=out is None)
+    check_output_folder(out or runs_root(common.runs), shared=out is None)
     # Keep the app's own output out of the results on stdout.
     with redirect_stdout(sys.stderr), skip_memory_checks(allow_large):
         schedule, source = load_app(app, config, {}).schedule(topology, peers), None
@@ -98,7 +93,7 @@ def flower(
         )
         view = AppView.of(network, forget_peer=source)
     name = "-".join(re.findall(r"[A-Za-z0-9]+", view.name))[:60] or "flower-app"
-    folder = view.save(out or RunFolder.create(runs, name).root)
+    folder = view.save(out or RunFolder.create(common.runs, name).root)
     page = write_flower_app_report(folder, ("png",), None)
     if common.as_json:
         print_json(

@@ -7,7 +7,7 @@ import typer
 
 from dfl_unlearn._core.terminal_text import aligned
 from dfl_unlearn.cli.locate_and_run import find_run_folder
-from dfl_unlearn.cli.options import AsJson, Debug, Imports, RunName, Runs
+from dfl_unlearn.cli.options import AsJson, Debug, RunName, Runs
 from dfl_unlearn.cli.output import common, print_even_if_quiet, print_info, print_json
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 
@@ -55,7 +55,6 @@ def ledger(
             help="Only list the epsilon of one sample of the owner towards every peer.",
         ),
     ] = False,
-    imports: Imports = None,
 ) -> None:
     """Show each peer's privacy, and the budget spent per data owner and observer.
 

@@ -8,7 +8,6 @@ import typer
 
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.cli.locate_and_run import find_run_folder
-from dfl_unlearn.cli.options import AsJson, Debug, Imports, Quiet, Runs
 from dfl_unlearn.cli.output import common, print_even_if_quiet, print_json
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -35,11 +34,6 @@ def report(
             "adds an animation of how influence spreads."
         ),
     ] = "png",
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
     from dfl_unlearn.experiment.schema import ReportSection

@@ -16,16 +16,11 @@ from dfl_unlearn.cli.locate_and_run import (
     with_execution_options,
 )
 from dfl_unlearn.cli.options import (
-    AsJson,
-    Debug,
     Engine,
-    Imports,
     Large,
-    Quiet,
     RayAddress,
     RayAllowRemote,
     RunName,
-    Runs,
     Workers,
 )
 from dfl_unlearn.cli.output import (
@@ -68,11 +63,6 @@ def resume(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Resume an interrupted run or sweep, or train a finished run for more rounds.
 

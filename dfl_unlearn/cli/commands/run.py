@@ -11,18 +11,7 @@ from dfl_unlearn.cli.locate_and_run import (
     run_and_print,
     with_execution_options,
 )
-from dfl_unlearn.cli.options import (
-    AsJson,
-    Debug,
-    Engine,
-    Imports,
-    Large,
-    Quiet,
-    RayAddress,
-    RayAllowRemote,
-    Runs,
-    Workers,
-)
+from dfl_unlearn.cli.options import Engine, Large, RayAddress, RayAllowRemote, Workers
 from dfl_unlearn.cli.output import common, print_even_if_quiet, print_json
 
 
@@ -55,11 +44,6 @@ def run(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Train and unlearn as specified in an experiment file.
 

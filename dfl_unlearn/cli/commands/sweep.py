@@ -12,17 +12,7 @@ import typer
 
 from dfl_unlearn._core.graceful_shutdown import StoppedError
 from dfl_unlearn._core.validate import one_of, safe_repr, strip_control_chars
-from dfl_unlearn.cli.options import (
-    AsJson,
-    Debug,
-    Imports,
-    Jobs,
-    Large,
-    Quiet,
-    RayAddress,
-    RayAllowRemote,
-    Runs,
-)
+from dfl_unlearn.cli.options import Jobs, Large, RayAddress, RayAllowRemote
 from dfl_unlearn.cli.output import (
     common,
     display_path,
@@ -90,11 +80,6 @@ def sweep(
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Run an experiment for many settings and seeds in parallel, into one table.
 

@@ -8,16 +8,7 @@ import typer
 from dfl_unlearn._core.validate import one_of, safe_repr
 from dfl_unlearn.cli.commands import benchmark as shared
 from dfl_unlearn.cli.commands.sweep import resumable
-from dfl_unlearn.cli.options import (
-    AsJson,
-    Debug,
-    Imports,
-    Jobs,
-    Quiet,
-    RayAddress,
-    RayAllowRemote,
-    Runs,
-)
+from dfl_unlearn.cli.options import Jobs, RayAddress, RayAllowRemote
 from dfl_unlearn.cli.output import (
     common,
     display_path,
@@ -72,11 +63,6 @@ def tune(
     engine: shared.CaseEngine = "processes",
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
-    runs: Runs = None,
-    as_json: AsJson = False,
-    quiet: Quiet = False,
-    debug: Debug = False,
-    imports: Imports = None,
 ) -> None:
     """Give every protocol the same number of trials; write the best for a benchmark.
 
@@ -123,7 +109,7 @@ def tune(
     write_file(best, to_toml(final).encode())
     frame = tuned.to_frame()
     write_file(folder / "trials.csv", frame_to_csv(frame))
-    if as_json:
+    if common.as_json:
         rows = frame.astype(object).where(frame.notna(), None).to_dict("records")
         report = {"folder": str(folder), "best": final["unlearning"], "trials": rows}
         print_json(report | {"notes": list(tuned.notes)})
