@@ -8,11 +8,8 @@ from contextvars import ContextVar
 @contextmanager
 def temporarily_set[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a context variable a value for a block, then restore the previous one."""
-    token = variable.set(value)
-    try:
+    with variable.set(value):
         yield
-    finally:
-        variable.reset(token)
 
 
 @contextmanager

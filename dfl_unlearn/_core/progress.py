@@ -19,7 +19,6 @@ from time import monotonic
 from typing import Any, TextIO
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.context_variables import temporarily_set
 
 QUIET_SECONDS = 2.0
 SWITCH = "DFL_UNLEARN_PROGRESS"
@@ -98,11 +97,9 @@ class Phase:
 
 
 @contextmanager
-def phase(
-    label: str, total: int | None = None, *, unit: str = "", done: int = 0
-) -> Iterator[Phase]:
+def phase(label: str, total: int | None = None, *, unit: str = "") -> Iterator[Phase]:
     """Show the progress of the enclosed work if it takes long; see ``Phase``."""
-    work, finished = Phase(label, total, unit=unit, done=done), False
+    work, finished = Phase(label, total, unit=unit), False
     try:
         work.open()
         yield work
@@ -128,7 +125,7 @@ def counted[T](items: Sequence[T], label: str, unit: str) -> Iterator[T]:
 @contextmanager
 def showing_progress(shown: bool) -> Iterator[None]:
     """Hide all phases in the block unless ``shown``; inner blocks cannot undo it."""
-    with temporarily_set(_SHOWN, shown and _SHOWN.get()):
+    with _SHOWN.set(shown and _SHOWN.get()):
         yield
 
 

@@ -14,17 +14,6 @@ from numpy.typing import ArrayLike
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats
-from dfl_unlearn._core.stats import auc
-
-__all__ = [
-    "auc",
-    "jensen_shannon",
-    "kullback_leibler",
-    "softmax",
-    "softmax_entropy",
-    "tpr_at_fpr",
-    "true_class_log_odds",
-]
 
 FLOOR = 1e-20
 """Lower bound on the argument of a logarithm [code: SFRon]."""

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from oracles import attacks as oracle
 from scipy.stats import norm
 
+from dfl_unlearn._core.stats import auc
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
-    auc,
     jensen_shannon,
     kullback_leibler,
     softmax,

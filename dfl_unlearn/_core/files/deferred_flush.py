@@ -36,17 +36,14 @@ def defer_flushes(folder: Path) -> Iterator[None]:
     if not _write_unflushed_marker(folder):
         yield
         return
-    token = PUT_OFF.set(_DeferredFlush(folder))
-    try:
-        yield
-    except BaseException:
-        with suppress(Exception):  # report the original error
-            flush_now()
-        raise
-    else:
+    with PUT_OFF.set(_DeferredFlush(folder)):
+        try:
+            yield
+        except BaseException:
+            with suppress(Exception):  # report the original error
+                flush_now()
+            raise
         flush_now()
-    finally:
-        PUT_OFF.reset(token)
 
 
 def flush_now() -> None:

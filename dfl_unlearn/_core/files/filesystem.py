@@ -34,7 +34,7 @@ _OF_FILE_MANAGERS = (
 PUT_OFF: ContextVar[Callable[[str | Path], bool] | None] = ContextVar(
     "PUT_OFF", default=None
 )
-"""Predicate for the paths whose flush ``unflushed.defer_flushes`` has deferred."""
+"""Predicate for the paths whose flush ``defer_flushes`` has deferred."""
 
 
 def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:

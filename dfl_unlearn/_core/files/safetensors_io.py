@@ -45,7 +45,7 @@ def to_safetensors(
     """
     arrays = {}
     for name, value in tensors.items():
-        dtype = str(value.dtype).removeprefix("torch.")
+        dtype = _dtype_name(value.dtype)
         if dtype not in DTYPES.values():
             raise InvalidTypeError(
                 f"{where}: {name} must be one of {', '.join(DTYPES.values())}, got "

@@ -38,7 +38,6 @@ def axis(
     *,
     log: bool = False,
     margin: float = 0.05,
-    most: int = 7,
 ) -> dict[str, Any]:
     """Return an axis that covers the values, with the ticks of printed figures.
 
@@ -55,7 +54,7 @@ def axis(
     limits = 10**limits if log else limits
     if unit == "fraction":
         limits = limits.clip(*share_limits(*ends))
-    ticks = axis_ticks(limits[0], limits[1], unit, log=log, most=most)
+    ticks = axis_ticks(limits[0], limits[1], unit, log=log, most=7)
     return {
         "title": {"text": escape_for_plotly(title)},
         "type": "log" if log else "linear",

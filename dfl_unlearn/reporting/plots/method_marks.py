@@ -89,12 +89,10 @@ def guarantee_keys(claims: Iterable[GuaranteeStatement]) -> list[Line2D]:
     ]
 
 
-def spread_key(
-    counts: Iterable[int], unit: str = "seed", *, band: bool = False
-) -> Line2D:
+def spread_key(counts: Iterable[int], *, band: bool = False) -> Line2D:
     """Return a legend entry that says what a point and its error bar or band are."""
     counts = list(counts)
-    label = format_seeds(counts, unit)
+    label = format_seeds(counts)
     if max(counts) == 1:
         return Line2D([], [], linestyle="", label=label)
     look: Any = {"linestyle": "", "marker": "|", "markersize": 8, "color": GREY}

@@ -16,7 +16,6 @@ from itertools import chain, count, cycle
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.context_variables import temporarily_set
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.training_scores import TRAINING
@@ -148,7 +147,7 @@ def chosen_styles(styles: Chosen | None) -> Iterator[None]:
             validate.one_of(tuple(sorted({x.symbol for x in _KNOWN})), styles=style[1])
             changes[name] |= {"symbol": style[1], "angle": 0}
     used: set[str] = set()
-    with temporarily_set(_chosen, (changes, used)):
+    with _chosen.set((changes, used)):
         yield
     if unused := [name for name in changes if name not in used]:
         text = f"styles: this figure has no colour for {validate.safe_repr(unused)}"

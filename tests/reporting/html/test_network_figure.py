@@ -98,7 +98,7 @@ def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
 
 def test_the_smallest_share_never_has_the_colour_of_nothing():
     for n in range(2, 100):
-        stops = interactive_topology.influence_colours(n)
+        stops = interactive_topology.influence_colours()
         empty = max(at for at, colour in stops if colour == "var(--unreached)")
         places = 1 - interactive_topology.log_colour_levels(
             np.array([0, 1e-30]), n

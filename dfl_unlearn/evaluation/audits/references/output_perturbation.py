@@ -78,7 +78,7 @@ class OutputPerturbation(ReplicatedExperiment):
         self.sources = 1 if shared_noise else peers
         self.scales = torch.ones(peers, dtype=torch.float64)
         self.claim = run_once_for_guarantee(setting, protocol)
-        self._solve = target or partial(_exact_target, stacked=False)
+        self._solve = target or partial(minimizer_or_fixed_point, stacked=False)
         rows = self._target_on(setting.without, setting.kept)
         self.target = rows
 
@@ -137,9 +137,5 @@ def fine_tune_experiment(
     """Fine-tuning, compared with the fixed point of training on the retain set."""
     if protocol.epsilon is None:
         raise unsupported_protocol_error(protocol, "set its epsilon")
-    fixed_point = partial(_exact_target, stacked=True)
+    fixed_point = partial(minimizer_or_fixed_point, stacked=True)
     return OutputPerturbation(setting, protocol, target=fixed_point, shared_noise=False)
-
-
-def _exact_target(run: TrainedRun, data: PeerData, *, stacked: bool) -> Tensor:
-    return minimizer_or_fixed_point(run, data, stacked=stacked)

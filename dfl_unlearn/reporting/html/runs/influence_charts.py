@@ -129,7 +129,7 @@ def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
                 "y": names,
                 "zmin": colour_scale_floor(n),
                 "zmax": 0,
-                "colorscale": influence_colours(n),
+                "colorscale": influence_colours(),
                 "colorbar": influence_colour_bar(n, y=0.5, len=1.0),
                 "hovertemplate": "%{y}<br>%{text}<extra></extra>",
             },

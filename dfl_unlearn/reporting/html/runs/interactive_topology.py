@@ -95,7 +95,7 @@ def topology_influence_chart(
         "color": log_colour_levels(trace.shares()[rows[half]], n).tolist(),
         "cmin": colour_scale_floor(n),
         "cmax": 0,
-        "colorscale": influence_colours(n),
+        "colorscale": influence_colours(),
         "colorbar": influence_colour_bar(n, **BAR_BELOW),
     }
     data, layout = coloured_network(view, source, colours)
@@ -139,7 +139,7 @@ def has_short_numbers(labels: Sequence[str]) -> bool:
     return all(label.isdecimal() and len(label) <= 3 for label in labels)
 
 
-def influence_colours(n: int) -> list[list[Any]]:
+def influence_colours() -> list[list[Any]]:
     """Return plotly's colour stops, from ``colour_scale_floor`` to log10(1).
 
     The first band is for peers that have not been reached.
