@@ -110,7 +110,8 @@ def influence(
         mode: ``exact`` differentiates training, ``leave_out`` trains without the peer's
             data, ``norm_bound`` and ``mixing_power`` are estimates. None measures, as
             the plots do, unless that would take over a CPU minute (an hour for the
-            matrix) or the run has no record; it then estimates, with a warning.
+            matrix) or the run has no record; it then estimates a trace, with a warning,
+            and refuses the matrix.
         rounds: The last round to trace, or ``arrival`` for ``reach().half``. Fewer
             rounds cost less, though the replay goes on to the next checkpoint, which it
             must equal. Such a trace is ``partial``, and cannot be stored. None traces
@@ -123,6 +124,7 @@ def influence(
 
     Raises:
         InvalidArgumentError: If an option does not apply, or ``group`` is unknown.
+        MissingInputError: If the matrix cannot be measured, and ``mode`` is None.
         MissingRecordError: If some of the peer's data were unlearned, but not exactly;
             ``influence(outcome)`` shows what remains of them.
         UnsupportedRequestError: If a request for a run has an earlier ``round``, or an

@@ -1,6 +1,5 @@
 """Influence of every peer's data on every peer's model."""
 
-import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -10,6 +9,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn._core.roster import Position
+from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers, untraceable
 from dfl_unlearn.tracing.asked_influence import (
@@ -32,8 +32,6 @@ from dfl_unlearn.tracing.state_reconstruction import SeparatePeers
 
 if TYPE_CHECKING:
     import pandas as pd
-
-_LOG = logging.getLogger(__name__)
 
 # The most numbers in the tangents that share a replay: at one peer, and at all.
 _AT_PEER, _IN_NETWORK = 2**16, 2**24
@@ -111,8 +109,10 @@ def influence_matrix(
             return _of_last_round(run, traces_of_all_peers(run, mode, last))
         except REPLAY_FAILURES as error:
             reason = f"mode={mode!r} failed: {error}"
-    _LOG.warning("the influence of all peers is only estimated, since %s", reason)
-    return _of_last_round(run, traces_of_all_peers(run, "mixing_power", last))
+    raise MissingInputError(
+        f"mode: must be given for this influence-matrix, got None, since {reason}; "
+        "mode='mixing_power' gives an estimate that ignores the data"
+    )
 
 
 def traces_of_all_peers(

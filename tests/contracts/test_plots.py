@@ -26,7 +26,11 @@ VIEWS = {
 }
 
 
-OWN_VIEWS = {"pictures": "generator", "influence-course": "trained"}
+OWN_VIEWS = {
+    "pictures": "generator",
+    "influence-course": "trained",
+    "influence-matrix": "trained",
+}
 """The plots that made-up outcomes do not suffice for."""
 
 

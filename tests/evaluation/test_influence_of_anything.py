@@ -169,10 +169,18 @@ def test_a_matrix_leaves_the_peers_white_that_are_not_reached():
     assert "not reached" in bar.get_ylabel()
 
 
-def test_a_matrix_that_takes_too_long_says_that_it_is_estimated(monkeypatch, caplog):
+def test_a_matrix_that_takes_too_long_is_estimated_only_on_request(monkeypatch):
     monkeypatch.setattr(asked_influence, "_MOST_TRACES", 0)
-    assert "estimated" in dfl.plot(trained(), "influence-matrix").get_suptitle()
-    assert "pass mode='exact'" in caplog.text
+    with pytest.raises(MissingInputError, match=r"pass mode='exact'.*'mixing_power'"):
+        dfl.influence(trained())
+    figure = dfl.plot(trained(), "influence-matrix", mode="mixing_power")
+    assert "estimated" in figure.get_suptitle()
+
+
+def test_a_matrix_after_an_exact_request_is_not_replaced_by_an_estimate():
+    run = dfl.unlearn(trained(), Request.whole_peer(7), "retrain").as_run()
+    with pytest.raises(MissingInputError, match="cannot be replayed"):
+        dfl.influence(run)
 
 
 def test_a_group_orders_the_heat_map():

@@ -20,7 +20,7 @@ from dfl_unlearn.errors import (
     UnknownNameError,
 )
 from dfl_unlearn.reporting.figure_data.training import peer_ranges
-from dfl_unlearn.reporting.plots import draw, save_figures
+from dfl_unlearn.reporting.plots import draw, plot, save_figures
 from dfl_unlearn.reporting.plots._style import escape_label, separate_labels
 from dfl_unlearn.reporting.plots.method_marks import method_bar
 from dfl_unlearn.reporting.plots.paper.figure import render
@@ -108,9 +108,11 @@ def test_a_hostile_name_is_drawn_as_it_is_written(drawn_texts):
     graph = nx.cycle_graph([f"$\\frac{{${k}" for k in range(3)])
     run = replace(made_run(n=3), topology=Topology.from_graph(graph, name="$\\frac{$"))
     outcome = made_outcome(run, "fine-tune", None)
-    # These two need a generator, and a run that can be trained again.
-    for name in sorted({*plots.names()} - {"pictures", "influence-course"}):
+    # These need a generator, or a run that can be trained again.
+    others = {"pictures", "influence-course", "influence-matrix"}
+    for name in sorted({*plots.names()} - others):
         draw(name, ResultsView.of(outcome)).canvas.draw()
+    plot(run, "influence-matrix", mode="mixing_power").canvas.draw()
     named = [text for text in drawn_texts if "frac{" in text]
     assert named
     assert all("$\\frac{$" in text for text in named)

@@ -44,9 +44,10 @@ BUILT_IN = [n for n in plots.names() if plots.get(n).__module__.startswith("dfl_
 NEED_TRAINING = ("pictures", "influence-course")
 NEED_TWIN = ("topology", "influence-hops")
 OF_PEER = {"peer": 1}  # made-up outcomes have no twin
+ESTIMATED = {"influence-matrix": {"mode": "mixing_power"}}  # nor a training to replay
 EVERY_PLOT = [
     *(
-        ("crowd", name, OF_PEER if name in NEED_TWIN else {})
+        ("crowd", name, OF_PEER if name in NEED_TWIN else ESTIMATED.get(name, {}))
         for name in BUILT_IN
         if name not in NEED_TRAINING
     ),
