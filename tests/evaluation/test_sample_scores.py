@@ -1,0 +1,39 @@
+"""The scores of single samples are those of the peers that remain."""
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+from networks import blobs
+from sklearn.metrics import roc_auc_score
+from torch.nn.functional import cross_entropy
+
+import dfl_unlearn as dfl
+
+NAMES = ["dora", "abe", "eve", "carl", "bea"]
+
+
+@pytest.mark.long
+def test_after_a_departure_the_scores_and_the_curve_are_of_the_remaining_models():
+    config = dfl.SimulationConfig.plain(rounds=3)
+    data = blobs([14, 9, 21, 12, 17])
+    run = dfl.simulate(nx.cycle_graph(NAMES), data, "logistic", config)
+    leaving = dfl.ForgetRequest.whole_peer("abe", departure="leave")
+    result = dfl.compare(run, leaving, {"tuned": dfl.FineTune(rounds=1)})
+    frame = result.to_frame(samples=True).query("method == 'tuned'")
+    assert set(frame["peer"]) == set(NAMES) - {"abe"}
+
+    owned = run.data.local(run.topology.labels.index("abe"))
+    areas = []
+    for name, own in frame.groupby("peer"):
+        module, expected = result["tuned"].module(name), []
+        for is_member, sample in zip(own["member"], own["sample"], strict=True):
+            batch = owned if is_member else data.test
+            with torch.no_grad():
+                logits = module(batch.inputs[[sample]])
+            expected.append(-float(cross_entropy(logits, batch.labels[[sample]])))
+        np.testing.assert_allclose(own["mia-loss-score"], expected, rtol=1e-4)
+        areas.append(roc_auc_score(own["member"], expected))
+    curves = dfl.plot(result, "roc", metric="mia-loss-auc").frame()
+    curve = curves.query("method == 'tuned'")
+    assert np.trapezoid(curve["tpr"], curve["fpr"]) == pytest.approx(np.mean(areas))
