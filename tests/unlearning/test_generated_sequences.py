@@ -12,6 +12,7 @@ from sequences.checks import Checker
 from sequences.custom_protocols import CUSTOM, register
 from sequences.enumeration import sequences
 from sequences.events import STEPS, requests
+from sequences.sampling import check_a_sample, share_of
 from sequences.settings import REQUESTS, SETTINGS
 from sequences.table import FIRST_HELD_OUT, covered_test_rows
 from sequences.worlds import Player, World
@@ -51,13 +52,18 @@ def plain(family):
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_all_sequences(setting, tmp_path):
+    """Check a sample, unless ``DFL_UNLEARN_SEQUENCES`` is ``all``."""
     checker = Checker(Player(setting, tmp_path))
-    for sequence in sequences(checker, [*SETTINGS].index(setting)):
-        checker.check(sequence)
-    print(setting, dict(checker.counts))  # noqa: T201
+    missing = check_a_sample(checker, accepted=100, claims=60)
+    print(setting, dict(checker.counts), "never accepted:", missing)  # noqa: T201
+    assert not missing or setting != "mini-batches"
     assert checker.faults == []
     assert checker.counts["accepted"] > 100
-    assert checker.counts["claims"] > 100
+    assert checker.counts["claims"] > 30  # with an unreached peer, few claim anything
+
+
+def test_the_samples_of_all_settings_hold_every_request():
+    assert {each for name in SETTINGS for each in share_of(name)} == {*requests()}
 
 
 @pytest.mark.matrix(
