@@ -46,11 +46,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include: # in one job, the slow tests could exceed the time limit
+        include:
           - name: slow
-            arguments: -m slow -k 'not test_all_sequences'
-          - name: sequence
-            arguments: -m slow -k test_all_sequences -n 2 --dist worksteal
+            arguments: -m slow -n 2 --dist worksteal
           - name: chaos
             arguments: -m chaos
     steps:

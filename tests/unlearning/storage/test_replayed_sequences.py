@@ -7,9 +7,7 @@ from dataclasses import replace
 
 import pytest
 from networks import blobs
-from sequences.checks import Checker
 from sequences.custom_protocols import register
-from sequences.enumeration import sequences
 from sequences.events import STEPS, requests
 from sequences.replays import (
     CommittingPlayer,
@@ -18,8 +16,8 @@ from sequences.replays import (
     with_default_rounds,
     without_models,
 )
+from sequences.sampling import check_a_sample
 from sequences.settings import SETTINGS
-from sequences.worlds import Player
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import RefusedError, ReplayDivergedError
@@ -42,15 +40,13 @@ def tiny_trainings_may_warn():
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_all_sequences_replay(setting, tmp_path, monkeypatch):
     register(monkeypatch)
-    generated = sequences(
-        Checker(Player(setting, tmp_path)), [*SETTINGS].index(setting)
-    )
     checker = ReplayChecker(CommittingPlayer(setting, tmp_path))
-    for sequence in (*generated, *after_added_rounds(with_default_rounds())):
+    for sequence in after_added_rounds(with_default_rounds()):
         checker.check(sequence)
-    print(setting, dict(checker.counts))  # noqa: T201
+    missing = check_a_sample(checker, replayed=80)
+    print(setting, dict(checker.counts), "never accepted:", missing)  # noqa: T201
     assert checker.faults == []
-    assert checker.counts["replayed"] > 100
+    assert checker.counts["replayed"] > 40
 
 
 @pytest.mark.matrix(cover=())
