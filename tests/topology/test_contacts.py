@@ -308,3 +308,26 @@ def test_seconds_since_midnight_are_no_dates(tmp_path):
     rows = (f"{45000 + 20.123 * k:.3f},{k % 5},{(k + 1) % 5}\n" for k in range(60))
     (path := tmp_path / "t.csv").write_text("time,i,j\n" + "".join(rows))
     assert len(load_contacts(path, window=600)[1].networks) == 2
+
+
+@pytest.mark.parametrize(
+    ("header", "columns"),
+    [("date,time,i,j\n", None), ("date,time,i,j\n", ("time", "i", "j")), ("", None)],
+)
+def test_a_date_beside_a_time_of_day_is_to_be_joined(header, columns, tmp_path):
+    path = tmp_path / "t.csv"
+    path.write_text(header + meetings("2024-03-01,08:{k:02},{i},{j}"))
+    with pytest.raises(errors.TopologyError, match="join them") as caught:
+        load_contacts(path, window=600, columns=columns)
+    assert "columns=" not in str(caught.value)  # the date alone would give one round
+    path.write_text(header[5:] + meetings("2024-03-01 08:{k:02},{i},{j}"))
+    assert len(load_contacts(path, window=600, columns=columns)[1].networks) == 6
+
+
+def test_a_date_and_a_time_between_blanks_need_one_name(tmp_path):
+    path, rows = tmp_path / "t.txt", meetings("2024-03-01 08:{k:02} {i} {j}")
+    path.write_text("date time i j\n" + rows)
+    with pytest.raises(errors.TopologyError, match="give each one name"):
+        load_contacts(path, window=600)
+    path.write_text("time i j\n" + rows)
+    assert len(load_contacts(path, window=600)[1].networks) == 6

@@ -308,3 +308,12 @@ def test_an_edge_is_not_taken_for_a_comment(tmp_path):
         load_topology(path)
     path.write_text('"#lab",bo\nann,#lab\n#ann,cy\nann,bo\n')
     assert len(load_topology(path).edges) == len(pd.read_csv(path, header=None)) - 1
+
+
+def test_the_remedy_for_a_header_with_unknown_names_works(tmp_path):
+    path, rows = tmp_path / "links.csv", "A,B,3.5\nB,C,4\n"
+    path.write_text("hospital,partner,km\n" + rows)
+    with pytest.raises(TopologyError, match=r"line 1: .*columns source and target"):
+        load_topology(path)
+    path.write_text("source,target,km\n" + rows)
+    assert load_topology(path).labels == ("A", "B", "C")

@@ -32,6 +32,7 @@ _TIME = (
     r"|created)( .*)?"
 )
 _CLOCK = re.compile(r"[+-]?\d\d?:\d\d(:\d\d\S*)?")
+_DAY = re.compile(rf"{YEAR_FIRST}|{MONTH_NAMED}|\d\d?[./]\d\d?[./]\d{{4}}")
 _SERIAL_DATES = 25569, 73051  # 1970 to 2100 in a spreadsheet, which counts days
 _OTHER = r"|id|index|row|unnamed 0|(.* )?(weight|duration|rating|distance|rssi|bytes).*"
 _A_TIME = re.compile(rf"[+-]?[\d.,]+([eE][+-]?\d+)?|({YEAR_FIRST}|{MONTH_NAMED}).*")
@@ -61,7 +62,7 @@ def contact_columns(
         if any(isinstance(x, str) for x in columns) and not table.is_even:
             table.check_header_width(names)
         return table, found
-    found = _columns_by_name(names, table.where) if names else [0, 1, 2]
+    found = _columns_by_name(names, table) if names else [0, 1, 2]
     if len(columns_named(f"{TAIL}|{HEAD}", names)) != 2:
         _check_peer_columns(table, *found)
     if not names:
@@ -94,6 +95,8 @@ def contact_times(table: TextRows, column: int) -> NDArray[np.float64]:
             table.refuse(is_grouped.to_numpy(), _NEEDED, remedy)
         times = table.numbers(texts.str.replace(",", ".").to_numpy())
     seconds = np.asarray(times, dtype=np.float64)
+    if not np.isfinite(seconds[0]):
+        _reject_split_time(table)
     remedy = f"write all times as numbers or as ISO 8601 dates, or {_STATE}"
     table.refuse(~np.isfinite(seconds), _NEEDED, remedy)
     return seconds
@@ -125,7 +128,7 @@ def _split_off_header(
     return table.below(first, header), names
 
 
-def _columns_by_name(names: list[str], where: str) -> list[int]:
+def _columns_by_name(names: list[str], table: TextRows) -> list[int]:
     """Return the columns of the time and the peers; unknown names fill the gaps."""
     others = columns_named(_OTHER, names)
     times = [k for k in columns_named(_TIME, names) if k not in others]
@@ -139,11 +142,23 @@ def _columns_by_name(names: list[str], where: str) -> list[int]:
     else:
         ends = sorted(ends + unknown)
     if len(times) != 1 or len(ends) != 2:
+        _reject_split_time(table)
+        remedy = _STATE
+        if table.separator is None and not any(table.cells[:, len(names) - 1]):
+            remedy = "give each one name; a date and its time of day are one column"
         raise TopologyError(
-            f"{where}: must have one column of times and two of peers, got the columns "
-            f"{validate.safe_repr(names)}; {_STATE}"
+            f"{table.where}: must have one column of times and two of peers, got the "
+            f"columns {validate.safe_repr(names)}; {remedy}"
         )
     return times + ends
+
+
+def _reject_split_time(table: TextRows) -> None:
+    """Refuse a date beside a time of day, since either alone gives other rounds."""
+    first = table.cells[0]
+    if any(map(_DAY.fullmatch, first)) and any(map(_CLOCK.fullmatch, first)):
+        remedy = "join them, as in '2024-03-01 09:30', under one name such as time"
+        table.reject(0, "a contact with its date and time of day in one column", remedy)
 
 
 def _check_peer_columns(table: TextRows, time: int, i: int, j: int) -> None:
@@ -174,6 +189,7 @@ def _check_further_columns(table: TextRows) -> None:
     # A time zone has up to two names, for summer and winter.
     recurs = any(len(x) <= 2 and not any(map(str.isdecimal, x)) for x in (ones, others))
     if is_shifted or recurs:
+        _reject_split_time(table)
         remedy = (
             "write the time in one column, put names with blanks in quotes, or "
             f"{_STATE}, which is columns=(0, 2, 3) to ignore the second"

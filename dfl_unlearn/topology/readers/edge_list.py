@@ -171,6 +171,14 @@ def _plain_edges(table: TextRows, *, strict: bool) -> EdgeArrays:
         _reject_other_layouts(table, links)
     remedy = "separate with commas, under the first line 'source,target,weight'"
     table.check_split_names((0, 1), remedy)
+    is_text = np.isnan(table.numbers(table.cells[:, 2:3])) & (table.cells[:, 2:3] != "")
+    if len(is_text) > 1 and is_text[0].any() and not is_text[1:].any():
+        remedy = (
+            "if this is the header, name its first two columns source and target, and "
+            "the third weight unless it is to be ignored; or else write the weight as "
+            "a number"
+        )
+        table.reject(0, _NEEDED, remedy)
     return _with_weights(links, table, [2] if table.cells.shape[1] > 2 else [])
 
 
