@@ -37,37 +37,13 @@ from dfl_unlearn.topology.rounding import (
     sum_tolerance,
     sums_to_one,
 )
-from dfl_unlearn.topology.spectrum import (
-    second_and_last_eigenvalues,
-    slem,
-    spectral_gap,
-)
+from dfl_unlearn.topology.spectrum import second_and_last_eigenvalues
 
 Stochastic = Literal["doubly", "row", "column"]
 type Matrix = csr_array | NDArray[np.float64]
 
 TOLERANCE = 1e-10
 SELF_WEIGHT = "self_weight"  # node attribute that keeps the weight of a self-loop
-
-__all__ = [
-    "Matrix",
-    "Stochastic",
-    "adjacency",
-    "best_constant",
-    "checked",
-    "is_doubly_stochastic",
-    "laplacian",
-    "lazy",
-    "max_degree",
-    "metropolis_hastings",
-    "mixing_rules",
-    "out_degree",
-    "slem",
-    "spectral_gap",
-    "stochastic_kind",
-    "uniform",
-    "user",
-]
 
 DEFAULT_MIXING = "metropolis-hastings"
 
@@ -281,18 +257,18 @@ def user(graph: nx.Graph, *, matrix: Matrix | None = None) -> csr_array:
 # --- properties of a mixing matrix ------------------------------------------------
 
 
-def is_doubly_stochastic(weights: Matrix, *, tolerance: float = TOLERANCE) -> bool:
+def is_doubly_stochastic(weights: Matrix) -> bool:
     """Return whether entries are non-negative and rows and columns sum to one.
 
     Such a W ``(N, N)`` preserves the average and stays within the range of the peers'
-    values. ``tolerance`` applies to each entry and each sum.
+    values. ``TOLERANCE`` applies to each entry and each sum.
     """
     matrix = csr_array(weights)
     sums = np.concatenate([matrix.sum(axis=0), matrix.sum(axis=1)])
     return bool(
         matrix.shape[0] == matrix.shape[1]
-        and np.all(matrix.data >= -tolerance)
-        and np.all(np.abs(sums - 1.0) <= tolerance)
+        and np.all(matrix.data >= -TOLERANCE)
+        and np.all(np.abs(sums - 1.0) <= TOLERANCE)
     )
 
 
@@ -329,11 +305,6 @@ def checked(
     if connected:
         _check_irreducible_aperiodic(matrix)
     return matrix
-
-
-def adjacency(graph: nx.Graph) -> csr_array:
-    """Return the float64 adjacency matrix ``(N, N)``; (u, v) is 1 if u sends to v."""
-    return adjacency_matrix(graph).copy()
 
 
 def default_mixing_rule(graph: nx.Graph) -> str:
@@ -483,9 +454,8 @@ def _check_and_clean_entries(matrix: csr_array, graph: nx.Graph) -> None:
         )
     links = coo_array(adjacency_matrix(graph))
     allowed = np.sort(links.col.astype(np.int64) * n + links.row)
-    on_graph = (rows == columns) | _isin_sorted(
-        rows.astype(np.int64) * n + columns, allowed
-    )
+    keys = rows.astype(np.int64) * n + columns
+    on_graph = (rows == columns) | np.isin(keys, allowed, assume_unique=True)
     off = np.flatnonzero(~on_graph & (values > TOLERANCE))
     if off.size:
         i, j, value = rows[off[0]], columns[off[0]], values[off[0]]
@@ -495,16 +465,6 @@ def _check_and_clean_entries(matrix: csr_array, graph: nx.Graph) -> None:
         )
     values[(values < 0) | ~on_graph] = 0.0
     matrix.eliminate_zeros()
-
-
-def _isin_sorted(
-    keys: NDArray[np.int64], known: NDArray[np.int64]
-) -> NDArray[np.bool_]:
-    """Return which keys occur in a sorted array."""
-    if not known.size:
-        return np.zeros(len(keys), dtype=bool)
-    found = known[np.minimum(np.searchsorted(known, keys), len(known) - 1)] == keys
-    return np.asarray(found)
 
 
 def _check_sums(matrix: csr_array, stochastic: Stochastic) -> None:

@@ -47,11 +47,6 @@ def slem(weights: csr_array | NDArray[np.float64]) -> float:
     return min(1.0, float(np.sort(np.abs(values))[-2]))
 
 
-def spectral_gap(weights: csr_array | NDArray[np.float64]) -> float:
-    """Return one minus the SLEM; a larger gap means faster averaging."""
-    return 1.0 - slem(weights)
-
-
 def is_symmetric(weights: csr_array) -> bool:
     """Return whether W equals its transpose up to rounding."""
     return bool(abs(weights - weights.T).max() <= 1e-12)

@@ -11,6 +11,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology import mixing
 from dfl_unlearn.topology.generators import exponential, star
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.spectrum import slem
 
 
 def test_max_degree_gives_every_edge_the_same_weight():
@@ -44,10 +45,10 @@ def test_laplacian_is_one_step_of_diffusion():
     ids=["ring", "path", "star", "petersen"],
 )
 def test_no_constant_weight_mixes_faster_than_the_best(graph):
-    best = mixing.slem(mixing.best_constant(graph))
+    best = slem(mixing.best_constant(graph))
     limit = 1 / max(degree for _, degree in graph.degree)
     tried = [
-        mixing.slem(mixing.laplacian(graph, step=share * limit))
+        slem(mixing.laplacian(graph, step=share * limit))
         for share in np.linspace(0.01, 1, 100)
     ]
     assert min(tried) >= best - 1e-12
@@ -58,7 +59,7 @@ def test_the_best_constant_of_the_six_ring_is_two_fifths():
     # Laplacian eigenvalues 1 and 4: weight 2/5, SLEM 3/5 (Xiao and Boyd 2004).
     weights = mixing.best_constant(nx.cycle_graph(6))
     assert weights[0, 1] == pytest.approx(0.4, abs=1e-14)
-    assert mixing.slem(weights) == pytest.approx(0.6, abs=1e-14)
+    assert slem(weights) == pytest.approx(0.6, abs=1e-14)
 
 
 def test_a_step_that_makes_weights_negative_is_refused():
@@ -144,7 +145,6 @@ def test_doubly_stochastic_is_told_from_one_sided():
     assert mixing.is_doubly_stochastic(np.full((3, 3), 1 / 3))
     assert not mixing.is_doubly_stochastic(np.array([[0.5, 0.5], [0.4, 0.6]]))
     assert not mixing.is_doubly_stochastic(np.array([[2.0, -1], [-1, 2]]))
-    assert mixing.spectral_gap(np.full((3, 3), 1 / 3)) == pytest.approx(1)
 
 
 @pytest.mark.parametrize(

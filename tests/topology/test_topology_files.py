@@ -26,13 +26,14 @@ from dfl_unlearn.topology import simple_graph
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import (
-    _bundled_names,
+    _bundled_files,
     graph_names,
     load_topology,
     save_graph,
 )
 from dfl_unlearn.topology.readers import graphml_gexf as _xml
 
+PRESETS = sorted(k for k, path in _bundled_files().items() if path.suffix == ".toml")
 HEAD = """<?xml version="1.0" encoding="UTF-8"?>
 <graphml xmlns="http://graphml.graphdrawing.org/xmlns">
 <key id="w" for="edge" attr.name="weight" attr.type="{kind}"/>
@@ -65,10 +66,10 @@ def write(tmp_path):
 def test_every_family_but_the_single_peer_and_the_server_has_a_preset():
     shipped = {n for n in topologies if topologies.get(n).__module__.startswith("dfl")}
     aliases = {"small-world", "scale-free", "expander"}
-    assert set(_bundled_names(".toml")) == shipped - {"single", "server"} - aliases
+    assert set(PRESETS) == shipped - {"single", "server"} - aliases
 
 
-@pytest.mark.parametrize("name", _bundled_names(".toml"))
+@pytest.mark.parametrize("name", PRESETS)
 def test_every_preset_loads_and_takes_another_size(name):
     preset = load_topology(name)
     assert preset.name == name

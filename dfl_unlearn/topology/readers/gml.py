@@ -1,7 +1,6 @@
 """Reader for GML files, which validates them before NetworkX parses them."""
 
 import re
-from typing import NoReturn
 
 import networkx as nx
 
@@ -41,18 +40,21 @@ def read_gml(text: str, where: str) -> nx.Graph:
     check_graph_size(*counts, source=where)
     try:
         return _parse_gml(text)
-    except nx.NetworkXError as error:
-        if found := _UNDECLARED.fullmatch(str(error)):
-            reject_undeclared_node(where, f"#{found[1]}", found[2])
-        _raise_parse_error(where, error)
     except (
+        nx.NetworkXError,
         ArithmeticError,
         AttributeError,
         LookupError,
         TypeError,
         ValueError,
     ) as error:
-        _raise_parse_error(where, error)
+        if found := _UNDECLARED.fullmatch(str(error)):
+            reject_undeclared_node(where, f"#{found[1]}", found[2])
+        raise InputFileError(
+            f"{where}: cannot be read as GML "
+            f"({validate.strip_control_chars(str(error))[:200]}); save the graph again "
+            "as GraphML"
+        ) from error
 
 
 def _parse_gml(text: str) -> nx.Graph:
@@ -64,11 +66,3 @@ def _parse_gml(text: str) -> nx.Graph:
         # igraph does not declare that a graph has parallel edges.
         marked = _GRAPH.sub("graph [ multigraph 1", text, count=1)
         return nx.parse_gml(marked.splitlines(), label="id")
-
-
-def _raise_parse_error(where: str, error: Exception) -> NoReturn:
-    raise InputFileError(
-        f"{where}: cannot be read as GML "
-        f"({validate.strip_control_chars(str(error))[:200]}); save the graph again as "
-        "GraphML"
-    ) from error

@@ -9,6 +9,7 @@ undeclared endpoint or a NaN weight, are errors.
 import io
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import NoReturn
 from xml.parsers import expat
 
@@ -111,13 +112,10 @@ class _XmlValidator:
     def scan(self, data: bytes) -> None:
         parser = expat.ParserCreate()
         parser.buffer_text = True
-        parser.StartDoctypeDeclHandler = self._rejecting_handler(
-            "document type declarations"
-        )
-        parser.EntityDeclHandler = self._rejecting_handler("entity declarations")
-        parser.ProcessingInstructionHandler = self._rejecting_handler(
-            "processing instructions"
-        )
+        reject = self._reject_markup
+        parser.StartDoctypeDeclHandler = partial(reject, "document type declarations")
+        parser.EntityDeclHandler = partial(reject, "entity declarations")
+        parser.ProcessingInstructionHandler = partial(reject, "processing instructions")
         parser.StartElementHandler = self._on_start_element
         parser.EndElementHandler = self._on_end_element
         parser.CharacterDataHandler = self._on_text
@@ -143,13 +141,10 @@ class _XmlValidator:
             if end not in self.nodes:
                 reject_undeclared_node(self.where, format_edge(u, v), end)
 
-    def _rejecting_handler(self, what: str) -> Callable[..., None]:
-        def handler(*_: object) -> None:
-            raise UnsafeFormatError(
-                f"{self.where}: {what} are not allowed; remove them from the file"
-            )
-
-        return handler
+    def _reject_markup(self, what: str, *_: object) -> NoReturn:
+        raise UnsafeFormatError(
+            f"{self.where}: {what} are not allowed; remove them from the file"
+        )
 
     def _on_start_element(self, name: str, attributes: dict[str, str]) -> None:
         self.elements += 1

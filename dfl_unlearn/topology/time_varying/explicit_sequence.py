@@ -41,7 +41,6 @@ from dfl_unlearn.topology.time_varying.base import ChangingNetwork, peers_of_num
 from dfl_unlearn.topology.time_varying.round_topology import (
     Network,
     as_edge_array,
-    is_directed_input,
     topology_from_edges,
     topology_from_mixing_matrix,
 )
@@ -287,6 +286,6 @@ def _serialize_topology(given: Network, where: str) -> str:
         entries = zip(w.col.tolist(), w.row.tolist(), w.data.tolist(), strict=True)
         return " ".join(f"{j}>{i}:{share!r}" for j, i, share in entries)
     pairs, sign = as_edge_array(given, PEERS.most, where), ">"
-    if not is_directed_input(given):
+    if not isinstance(given, nx.DiGraph):
         pairs, sign = np.sort(pairs, axis=1), "-"
     return " ".join(f"{i}{sign}{j}" for i, j in np.unique(pairs, axis=0).tolist())

@@ -108,9 +108,7 @@ def unchecked_topology(
     return topology
 
 
-def topology_from_mixing_matrix(
-    weights: csr_array, stochastic: Stochastic | None = None
-) -> Topology:
+def topology_from_mixing_matrix(weights: csr_array) -> Topology:
     """Build the topology whose edges are the nonzero entries of a mixing matrix."""
     pattern = weights != 0
     takers, senders = coo_array(pattern).coords
@@ -118,14 +116,9 @@ def topology_from_mixing_matrix(
     return Topology(
         graph=_frozen_graph(arcs, weights.shape[0], (pattern != pattern.T).nnz > 0),
         weights=weights,
-        stochastic=stochastic or stochastic_kind(weights),
+        stochastic=stochastic_kind(weights),
         connected=False,
     )
-
-
-def is_directed_input(given: Network) -> bool:
-    """Return whether the input is a directed graph; plain pairs are undirected."""
-    return isinstance(given, nx.DiGraph)
 
 
 @lru_cache(maxsize=1)
