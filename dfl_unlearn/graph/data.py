@@ -5,7 +5,6 @@ in no mask, so that the original and unlearned models can be compared node by no
 Edges are undirected and unweighted, without self-loops.
 """
 
-import copy
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -478,7 +477,7 @@ def _zero_features(
             f"features: must be in 0..{graph.num_features - 1}, got {dims[-1]}; this "
             f"graph has {graph.num_features} features"
         )
-    x = copy.copy(graph.x)
+    x = graph.x
     rows = np.repeat(np.arange(graph.n), np.diff(x.indptr))
     hit = np.isin(rows, blanked)
     if dims is not None:

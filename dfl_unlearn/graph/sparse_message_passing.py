@@ -15,8 +15,6 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
-__all__ = ["MessageArcs", "SparseMatrix"]
-
 _NUMBERS = 2**17  # values gathered per block of arcs, so that they stay in cache
 _LARGEST_POWER = 40.0  # exp(x), exp(-x) and their sums stay well within float32
 
@@ -77,17 +75,17 @@ class SparseMatrix:
         product: Tensor = _SparseProduct.apply(dense, self, False)
         return product
 
-    @property
-    def transposed(self) -> Transposed:
-        """A lazy transpose, for multiplication."""
-        return Transposed(self)
+    def transposed_times(self, dense: Tensor) -> Tensor:
+        """Return the transpose's product with a tensor ``(rows, d)``, in its type."""
+        product: Tensor = _SparseProduct.apply(dense, self, True)
+        return product
 
     @cached_property
     def turned(self) -> SparseMatrix:
         """The materialized transpose, cached.
 
         Do not read it inside a ``torch.func`` transform, whose wrapped tensors would be
-        cached; ``Transposed`` reads it outside the transform.
+        cached; ``transposed_times`` reads it outside the transform.
         """
         pattern, places = self._pattern.transposed
         other = SparseMatrix(pattern, self._values.index_select(0, places))
@@ -114,18 +112,6 @@ class SparseMatrix:
             values = self._values.to(dense.dtype)
             self._typed[dense.dtype] = self._pattern.filled(values)
         return self._typed[dense.dtype] @ dense.contiguous()
-
-
-@dataclass(frozen=True, eq=False)
-class Transposed:
-    """The transpose of a constant matrix."""
-
-    _matrix: SparseMatrix
-
-    def __matmul__(self, dense: Tensor) -> Tensor:
-        """Return the product with a tensor of shape ``(rows, d)``, in its type."""
-        product: Tensor = _SparseProduct.apply(dense, self._matrix, True)
-        return product
 
 
 class _SparseProduct(torch.autograd.Function):
@@ -285,7 +271,7 @@ class _ArcSoftmax(_ArcFunction):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
         (shares,), into = ctx.saved_tensors, ctx.arcs.into
         slope = shares * gradients[0]
-        return slope - shares * (into.transposed @ (into @ slope)), None
+        return slope - shares * into.transposed_times(into @ slope), None
 
 
 def _save_inputs(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:

@@ -66,4 +66,4 @@ def test_a_share_of_a_sparse_matrix_is_left_out_of_it_and_of_its_transpose():
     gone = left == 0
     assert float(gone.float().mean()) == pytest.approx(0.6, abs=0.015)
     torch.testing.assert_close(left[~gone], whole[~gone] / 0.4, rtol=1e-4, atol=0)
-    assert torch.equal(part.transposed @ torch.eye(200), left.T)
+    assert torch.equal(part.transposed_times(torch.eye(200)), left.T)

@@ -54,12 +54,12 @@ def heat_of(
     """
     gate = torch.ones(len(graph.edges), dtype=torch.float64, requires_grad=True)
     leaf = params.detach().double().requires_grad_()
-    first = model.first_products(leaf, graph, gate)
+    products, logits = model.first_products(leaf, graph, gate)
     chosen = torch.from_numpy(np.flatnonzero(target))
     labels = torch.from_numpy(graph.y)[chosen]
-    loss = F.cross_entropy(first.logits[chosen], labels)
-    inner, edges = torch.autograd.grad(loss, [first.products, gate], allow_unused=True)
-    weight = first.weight.detach()
+    loss = F.cross_entropy(logits[chosen], labels)
+    inner, edges = torch.autograd.grad(loss, [products, gate], allow_unused=True)
+    weight = model.named(leaf.detach())["conv1.lin.weight"]
     fast = len(inner) * weight.numel() > _MANY
     given = (inner.float(), weight.float()) if fast else (inner, weight)
     heat = [(part @ given[1]).abs_().sum(dim=1) for part in given[0].split(_ROWS)]

@@ -60,20 +60,14 @@ class GraphConvolution(nn.Module):
     """
 
     def __init__(
-        self,
-        inputs: int,
-        outputs: int,
-        *,
-        steps: int = 1,
-        bias: bool = True,
-        dropout: float = 0.0,
+        self, inputs: int, outputs: int, *, steps: int = 1, bias: bool = True
     ) -> None:
         """Create the layer; it propagates ``steps`` times, as in SGC."""
         super().__init__()
         self.lin = SparseLinear(inputs, outputs)
         self.bias = nn.Parameter(torch.zeros(outputs)) if bias else None
         self.steps = steps
-        self.drop = Dropout(dropout)
+        self.drop = Dropout(0.0)
 
     def reset_parameters(self) -> None:
         """Set the bias to 0."""
@@ -131,8 +125,8 @@ class GraphAttention(nn.Module):
             at_each_node(vector, 3).flatten(end_dim=-3)
             for vector in (self.att_src, self.att_dst)
         )
-        raw = arcs.out_of.transposed @ (values * of_source).sum(-1)
-        raw = raw + arcs.into.transposed @ (values * of_target).sum(-1)
+        raw = arcs.out_of.transposed_times((values * of_source).sum(-1))
+        raw = raw + arcs.into.transposed_times((values * of_target).sum(-1))
         shares = self.drop(arcs.softmax(nn.functional.leaky_relu(raw, 0.2)))
         if gate is not None:
             shares = shares * _arc_gates(graph, gate)

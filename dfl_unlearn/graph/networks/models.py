@@ -502,35 +502,18 @@ class GraphModel(ModelOnGraph):
 
     def first_products(
         self, params: Tensor, graph: GraphData, gate: Tensor
-    ) -> FirstProducts:
-        """Return the logits and the first layer's product with the features.
+    ) -> tuple[Tensor, Tensor]:
+        """Return the first layer's product X W' ``(N, h)``, and the logits ``(N, C)``.
 
         ``gate`` is a factor per edge, shape ``(E,)``. The results are attached to their
         autograd graph.
         """
         read: list[Tensor] = []
         first = self._module.get_submodule("conv1.lin")
-        handle = first.register_forward_hook(lambda *given: read.append(given[-1]))
-        try:
+        with first.register_forward_hook(lambda *given: read.append(given[-1])):
             logits = self.layers(params, graph, gate=gate)[-1]
-        finally:
-            handle.remove()
-        weight = self.named(params)["conv1.lin.weight"]
-        return FirstProducts(products=read[0], weight=weight, logits=logits)
+        return read[0], logits
 
     def logits(self, params: Tensor, graph: GraphData | None = None) -> Tensor:
         """Return the logits of all nodes, shape ``(N, C)``."""
         return self.layers(params, graph)[-1]
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class FirstProducts:
-    """The first layer's feature product, for gradient attribution.
-
-    ``products`` is X W', shape ``(N, h)``, for the layer's ``weight`` W, ``(h, d)``;
-    ``logits`` has shape ``(N, C)``.
-    """
-
-    products: Tensor
-    weight: Tensor
-    logits: Tensor

@@ -72,7 +72,16 @@ class RidgeState:
 
     def solution(self) -> Array:
         """Return W, shape ``(d, C)``."""
-        return np.asarray(cho_solve(self._cholesky_factor(), self.cross))
+        matrix = self.gram + self.penalty * np.eye(len(self.gram))
+        try:
+            factor = cho_factor(matrix)
+        except (np.linalg.LinAlgError, ValueError) as error:
+            raise NumericalError(
+                "penalty: must let the normal equations be solved in float64, got "
+                f"{self.penalty:g}, which the features are too large for; scale them, "
+                "or raise it"
+            ) from error
+        return np.asarray(cho_solve(factor, self.cross))
 
     def cross_validated(self, rows: int) -> Array:
         """Return W for the penalty that generalized cross-validation chooses.
@@ -98,18 +107,6 @@ class RidgeState:
         """Return the state as named tensors, float64."""
         named = {"gram": self.gram, "cross": self.cross}
         return {name: torch.from_numpy(value) for name, value in named.items()}
-
-    def _cholesky_factor(self) -> tuple[Array, bool]:
-        matrix = self.gram + self.penalty * np.eye(len(self.gram))
-        try:
-            factor: tuple[Array, bool] = cho_factor(matrix)
-        except (np.linalg.LinAlgError, ValueError) as error:
-            raise NumericalError(
-                "penalty: must let the normal equations be solved in float64, got "
-                f"{self.penalty:g}, which the features are too large for; scale them, "
-                "or raise it"
-            ) from error
-        return factor
 
 
 def last_layer_inputs(model: GraphModel, params: Tensor | None = None) -> Array:

@@ -66,14 +66,13 @@ class InfluenceStep:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class InfluenceStepResult:
-    """The float64 parameters after an influence step, its norm and final damping.
+    """The float64 parameters after an influence step and its final damping.
 
     ``iterations`` counts Hessian-vector products; ``sample_gradients`` counts
     per-sample gradients, each product as two.
     """
 
     params: Tensor
-    norm: float
     damping: float
     iterations: int
     sample_gradients: int
@@ -121,7 +120,6 @@ def take_influence_step(step: InfluenceStep, task: GraphTask) -> InfluenceStepRe
         break
     return InfluenceStepResult(
         params=theta - solution.x,
-        norm=float(solution.x.norm()),
         damping=damping,
         iterations=products,
         sample_gradients=rows + 2 * products * objective.rows,
