@@ -27,9 +27,7 @@ def classes_counted(
 ) -> tuple[Assumption, ...]:
     """Return the assumptions that a guarantee makes about the task and its classes.
 
-    Args:
-        data: The peers' data.
-        gone: Mask of the forget set, shape ``(R,)``.
+    ``gone`` is the mask of the forget set, shape ``(R,)``.
 
     Returns:
         A violated assumption if ``num_classes`` was inferred and would differ
@@ -82,9 +80,7 @@ def _implies_same_classes(data: "PeerData", present: NDArray[np.int64]) -> bool:
 def vanished_classes(data: "PeerData", gone: NDArray[np.bool_]) -> NDArray[np.int64]:
     """Return the classes of which this and earlier requests leave no sample.
 
-    Args:
-        data: The peers' data.
-        gone: Mask of the forget set, shape ``(R,)``.
+    ``gone`` is the mask of the forget set, shape ``(R,)``.
 
     Returns:
         Class indices, ascending. Forgotten labels may have been erased, so after an

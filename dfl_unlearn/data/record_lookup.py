@@ -67,7 +67,8 @@ def class_with_label(data: PeerData, label: Value) -> int:
             "ForgetRequest.records"
         )
     classes: Sequence[Value] = data.classes or range(data.num_classes)
-    spellings: list[Value] = [label, str(label), _normalized(str(label))]
+    normalized = unicodedata.normalize("NFC", str(label)).strip()
+    spellings: list[Value] = [label, str(label), normalized]
     if isinstance(label, str):
         truth = {"false": 0, "true": 1}.get(label.casefold())
         number = as_integer(label) if truth is None else truth
@@ -299,10 +300,6 @@ def check_text_is_anonymous(ids: Sequence[str], **texts: str) -> None:
 def _among(keys: Index | Texts, wanted: Iterable[Any]) -> Mask:
     named = set(wanted)
     return np.array([key in named for key in keys.tolist()], np.bool_)
-
-
-def _normalized(text: str) -> str:
-    return unicodedata.normalize("NFC", text).strip()
 
 
 def _loosely(text: str) -> str:

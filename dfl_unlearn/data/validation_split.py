@@ -23,11 +23,6 @@ def with_validation_as_test(
     requests still apply: poisoned samples, and those that a request names, stay in
     training, and so does at least one sample of every other forget set.
 
-    Args:
-        data: The data.
-        requests: Resolved requests.
-        seed: Seed of the choice.
-
     Returns:
         The data, in which the held-out samples are marked as dropped.
 

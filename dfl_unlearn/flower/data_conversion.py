@@ -39,7 +39,8 @@ def kept(dataset: Any, context: Context) -> Any:
         ['a', 'b', 'c']
     """
     validate.of_type(Context, context=context)
-    if not _is_indexable(dataset):
+    is_indexed = hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")
+    if not is_indexed or isinstance(dataset, tuple | str | Mapping):
         raise InvalidTypeError(
             "dataset: must have a length and be indexable, got "
             f"{type(dataset).__name__}; write DataLoader(kept(dataset, context), "
@@ -92,8 +93,3 @@ def peer_data(loaders: Sequence[Any], test: Any, **options: Any) -> PeerData:
                 "Subset(dataset, indices)"
             )
     return PeerData.from_datasets(loaders, test, **options)
-
-
-def _is_indexable(rows: Any) -> bool:
-    indexed = hasattr(rows, "__len__") and hasattr(rows, "__getitem__")
-    return indexed and not isinstance(rows, tuple | str | Mapping)

@@ -340,7 +340,8 @@ class LanguageModel(ModelWithData):
         """
         outputs = self._forward_with_params(named, batch)
         logits: Tensor = outputs.logits[:, :-1]
-        return logits.to(torch.promote_types(_parameter_dtype(named), torch.float32))
+        dtype = next(iter(named.values())).dtype
+        return logits.to(torch.promote_types(dtype, torch.float32))
 
     def hidden(self, named: Mapping[str, Tensor], batch: Encoded, layer: int) -> Tensor:
         """Return the hidden states after a layer (from 0), shape ``(B, T, d)``."""
@@ -465,10 +466,6 @@ def _rules_of(encoder: Encoder) -> frozenset[Rule]:
 
 def _identity_loss(outputs: Tensor, labels: Tensor) -> Tensor:
     return outputs
-
-
-def _parameter_dtype(named: Mapping[str, Tensor]) -> torch.dtype:
-    return next(iter(named.values())).dtype
 
 
 def free_folder(folder: str | Path) -> Path:

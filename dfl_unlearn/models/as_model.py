@@ -42,8 +42,6 @@ from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
-__all__ = ["as_model", "treats_labels_as_classes"]
-
 _log = logging.getLogger(__name__)
 
 

@@ -34,7 +34,8 @@ def join_inputs(
     # If no set shows that its tuples are parts, they are samples with a single input.
     if all(each.ambiguous for each in with_parts.values()):
         return _without_parts(sets), None
-    main = _common_main_entry(with_parts)
+    entries = {each.main for each in with_parts.values()}
+    main = entries.pop() if len(entries) == 1 else None  # all sets must agree on it
     if main is None:
         names = _identical_names(with_parts)
     else:
@@ -67,12 +68,6 @@ def join_inputs(
 
 def _without_parts(sets: Sequence[RawSamples]) -> list[RawSamples]:
     return [replace(each, parts={}) for each in sets]
-
-
-def _common_main_entry(with_parts: Mapping[str, RawSamples]) -> str | None:
-    """Return the entry that a model with one input gets, if all sets agree on one."""
-    entries = {each.main for each in with_parts.values()}
-    return entries.pop() if len(entries) == 1 else None
 
 
 def _identical_names(with_parts: Mapping[str, RawSamples]) -> set[Name]:

@@ -155,8 +155,9 @@ def image_parquet(
     shapes = [tuple(table.batch.inputs.shape[1:]) for table in (first, second)]
     if shapes[0] != shapes[1]:
         raise DataError(
-            f"{_format_path(found[1][0])}: images must have the shape {shapes[0]} of "
-            f"the training table, got {shapes[1]}; convert one of the tables"
+            f"{validate.safe_path(found[1][0])}: images must have the shape "
+            f"{shapes[0]} of the training table, got {shapes[1]}; convert one of the "
+            "tables"
         )
     parts = [first.batch.labels, second.batch.labels]
     known = LabelEncoding(count=classes, found=num_classes is None)
@@ -217,7 +218,8 @@ def read_images(
     labels = np.concatenate([file.labels(num_classes) for file in files])
     if not len(labels):
         raise DataError(
-            f"{_format_path(paths[0])}: must have rows, got none; take another table"
+            f"{validate.safe_path(paths[0])}: must have rows, got none; take another "
+            "table"
         )
     taken = random_subset_indices(len(labels), rows, argument=argument, part=part)
     store = _ImageBuffer(len(taken))
@@ -226,7 +228,7 @@ def read_images(
         end = begin + file.rows
         wanted = taken[(taken >= begin) & (taken < end)] - begin
         for row, data in file.images(wanted):
-            store.add(data, f"{_format_path(file.path)}: row {row}")
+            store.add(data, f"{validate.safe_path(file.path)}: row {row}")
         begin = end
     inputs = store.images()
     return ImageTable(
@@ -244,9 +246,10 @@ class _ParquetImageFile:
 
     def __init__(self, path: Path, image: str | None, label: str | None) -> None:
         import pyarrow.parquet as pq
+        from pyarrow.types import is_integer
 
         self.path = path
-        self.name = _format_path(path)
+        self.name = validate.safe_path(path)
         try:
             self._file = pq.ParquetFile(
                 path,
@@ -274,7 +277,7 @@ class _ParquetImageFile:
         self._image = self._find_column(
             "image", image, _is_image_column_type, "encoded images"
         )
-        self._label = self._find_column("label", label, _is_integer, "integer labels")
+        self._label = self._find_column("label", label, is_integer, "integer labels")
 
     def labels(self, num_classes: int | None) -> NDArray[np.int64]:
         """Return all labels after validating them, shape ``(rows,)``."""
@@ -473,14 +476,3 @@ def _is_image_column_type(kind: Any) -> bool:
         fields = {kind.field(k).name: kind.field(k).type for k in range(len(kind))}
         return "bytes" in fields and _is_image_column_type(fields["bytes"])
     return bool(pa.types.is_binary(kind) or pa.types.is_large_binary(kind))
-
-
-def _is_integer(kind: Any) -> bool:
-    import pyarrow as pa
-
-    return bool(pa.types.is_integer(kind))
-
-
-def _format_path(path: Path) -> str:
-    """Format a path for a message."""
-    return validate.safe_path(path)

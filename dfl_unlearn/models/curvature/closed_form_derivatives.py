@@ -117,7 +117,7 @@ class LinearCurvature:
         """Return the data term's Hessian times a vector, ``(P,)``."""
 
         def terms() -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-            for (x, _, w), p in self._chunks_with_probabilities():
+            for (x, _, w), p in zip(self._chunks, self._probabilities, strict=True):
                 u = torch.from_numpy(self._forms.outputs(x.numpy(), vector.numpy()))
                 if self._forms.loss == "cross-entropy":
                     u = p * (u - (p * u).sum(dim=1, keepdim=True))
@@ -135,13 +135,8 @@ class LinearCurvature:
         plain = self._forms.loss == "squared-error"
         return self._weighted_sum(
             (x.square(), torch.ones_like(p) if plain else p * (1 - p), w)
-            for (x, _, w), p in self._chunks_with_probabilities()
+            for (x, _, w), p in zip(self._chunks, self._probabilities, strict=True)
         )
-
-    def _chunks_with_probabilities(
-        self,
-    ) -> Iterator[tuple[tuple[Tensor, Tensor, Tensor], Tensor]]:
-        return zip(self._chunks, self._probabilities, strict=True)
 
     @np.errstate(all="ignore")
     def _weighted_sum(self, terms: Chunks) -> Tensor:

@@ -61,7 +61,9 @@ def quasi_newton_minimize(
     gradient = gradient_at(theta)
     norms = [float(gradient.norm())]
     inverse = _LbfgsInverse(len(theta))
-    factors = _kronecker_preconditioner(objective)
+    layer = objective._only_linear_layer
+    fits = layer is not None and max(layer.weight.shape) <= MAX_DENSE
+    factors = KroneckerHessian(objective) if fits and objective.rows else None
     price = math.inf if factors is None else factors.update_cost / objective.rows
     due = 0.0 if price <= _CHEAP_FACTORS else price
     for step in range(most_steps):
@@ -80,12 +82,6 @@ def quasi_newton_minimize(
         theta, gradient = found
         norms.append(float(gradient.norm()))
     return theta, tuple(norms)
-
-
-def _kronecker_preconditioner(objective: Objective) -> KroneckerHessian | None:
-    layer = objective._only_linear_layer
-    fits = layer is not None and max(layer.weight.shape) <= MAX_DENSE
-    return KroneckerHessian(objective) if fits and objective.rows else None
 
 
 def _line_search(
