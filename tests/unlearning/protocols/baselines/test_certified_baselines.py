@@ -1,16 +1,18 @@
 """Certified removal and Langevin unlearning, for one model and with a server."""
 
+import re
 from dataclasses import replace
 
 import pytest
 import torch
 from worlds import BOUND, asked_in, trained
 
-from dfl_unlearn import simulate, unlearn
+from dfl_unlearn import PrivacyBudget, simulate, unlearn
 from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     GroupPrivacyError,
+    PrivacyBudgetExceededError,
     ResidualExceedsCapError,
     UnsupportedModelError,
 )
@@ -52,6 +54,32 @@ def test_too_few_steps_are_refused_without_a_measured_number():
     with pytest.raises(ResidualExceedsCapError, match="most_steps") as refusal:
         unlearn(*case("usual", "single"), CertifiedRemoval(most_steps=1))
     assert refusal.value.evidence.split()[3] not in str(refusal.value)
+
+
+def with_budget_for(rounds):
+    """Return a case whose budget ends after so many further rounds."""
+    run, request = case(PRIVATE, "server")
+    further = unlearn(run, request, DpGossipBaseline(rounds=rounds)) if rounds else run
+    ledger = run.ledger.fork()
+    spent = further.ledger.public_epsilon("public", 1e-5)
+    ledger.budget = PrivacyBudget(epsilon_max=spent)
+    return run.replaced(ledger=ledger), request
+
+
+def test_langevin_names_the_least_epsilon_that_the_budget_allows():
+    run, request = with_budget_for(3)
+    refusal = r"^epsilon: must be reached within the 3 further .*got 0\.01,"
+    with pytest.raises(PrivacyBudgetExceededError, match=refusal) as caught:
+        unlearn(run, request, Langevin(epsilon=0.01))
+    least = float(re.search(r"raise epsilon to ([\d.]+),", str(caught.value))[1])
+    assert unlearn(run, request, Langevin(epsilon=least)).cost.rounds == 3
+
+
+def test_langevin_advises_no_other_epsilon_if_training_spent_the_budget():
+    run, request = with_budget_for(0)
+    with pytest.raises(PrivacyBudgetExceededError, match="sent; use dp-gossip"):
+        unlearn(run, request, "langevin")
+    assert unlearn(run, request, "dp-gossip").certificate.epsilon > 0
 
 
 def test_a_network_with_a_hidden_layer_is_refused():
