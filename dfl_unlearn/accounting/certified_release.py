@@ -11,6 +11,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.ledger.account_names import in_words
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, LedgerEntry, Observer
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
@@ -121,8 +122,9 @@ def record_release_without_noise(
             assumptions=(cause,),
         )
     except PrivacyBudgetExceededError:
+        whom = in_words(owner, ledger.roster)
         raise PrivacyBudgetExceededError(
-            f"privacy_budget: must have no limit for owner {owner} if {cause}, got "
+            f"privacy_budget: must have no limit for {whom} if {cause}, got "
             f"one; epsilon would be infinite. Nothing was sent; {remedy}"
         ) from None
     ledger.commit(request_id)

@@ -222,7 +222,7 @@ def test_a_budget_shows_what_is_left_and_refuses_what_passes_it(tmp_path, capsys
     capsys.readouterr()
     assert call(*words, "2", kept_back, "--commit") == 4
     err = capsys.readouterr().err
-    assert "request r1 needs ε=1.466 in total at δ=1e-05 for owner peer:1" in err
+    assert "request r1 needs ε=1.466 in total at δ=1e-05 for peer 1" in err
     assert "budget 1.2 (spent 1). Nothing was sent" in err
     assert kept() == before
     assert call("ledger", "run", "--runs", tmp_path, "--observer", "public") == 0

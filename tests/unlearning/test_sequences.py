@@ -117,7 +117,7 @@ def test_what_is_kept_of_one_owner_is_paid_for_whoever_asks():
     assert spent(other) == pytest.approx({"r0": COMPOSED[1]}, abs=2e-10)
     assert spent(other, "peer:2") == pytest.approx({"r1": 1.0})
     tight = unlearn(trained(epsilon_max=1.2), request(0), KEPT).as_run()
-    with pytest.raises(PrivacyBudgetExceededError, match="for owner peer:1 and"):
+    with pytest.raises(PrivacyBudgetExceededError, match="for peer 1 as seen by"):
         unlearn(tight, request(1, peer=2), KEPT)
 
 
@@ -139,8 +139,8 @@ def test_the_budget_refuses_before_anything_is_computed_or_sent(monkeypatch):
     with pytest.raises(PrivacyBudgetExceededError) as caught:
         unlearn(run, request(3), KEPT)
     assert str(caught.value) == (
-        "request r3 needs ε=2.155 in total at δ=1e-05 for owner peer:1 and observer "
-        "peer:0, budget 2 (spent 1.835). Nothing was sent; retrain instead, or start a "
+        "request r3 needs ε=2.155 in total at δ=1e-05 for peer 1 as seen by "
+        "peer 0, budget 2 (spent 1.835). Nothing was sent; retrain instead, or start a "
         "run with a larger budget"
     )
     assert caught.value.exit_code == 4
@@ -226,7 +226,7 @@ def test_a_budget_counts_releases_of_earlier_processes_too():
     both = run.ledger.epsilon("peer:1", "peer:3", 1e-5, request="r0")
     assert 1.0 < both < 1.5
     assert run.ledger.epsilon("peer:1", "peer:0", 1e-5) == pytest.approx(1.0)
-    with pytest.raises(PrivacyBudgetExceededError, match=r"peer:3.*\(spent 1\.2"):
+    with pytest.raises(PrivacyBudgetExceededError, match=r"peer 3.*\(spent 1\.2"):
         unlearn(run, request(1), KEPT)
 
 

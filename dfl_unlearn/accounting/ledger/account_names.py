@@ -5,9 +5,10 @@ A ledger's entries are hashed and key the noise, so they count peers by position
 
 from dataclasses import replace
 
+from dfl_unlearn._core.peer_names import format_peers
 from dfl_unlearn._core.roster import Roster
 from dfl_unlearn.accounting.ledger.composition import LedgerRow
-from dfl_unlearn.accounting.ledger.entries import colluding_observer_id
+from dfl_unlearn.accounting.ledger.entries import EVERYONE, colluding_observer_id
 
 _PREFIX = "peer:"
 
@@ -45,6 +46,13 @@ def by_name(account: str, roster: Roster | None) -> str:
         return account
     names = [_PREFIX + roster.label(int(peer)) for peer in peers]
     return names[0] if len(names) == 1 else "{" + ",".join(names) + "}"
+
+
+def in_words(account: str, roster: Roster | None) -> str:
+    """Return the owner or observer of an entry for a sentence, as in ``peer bob``."""
+    if names := peers_in(by_name(account, roster)):
+        return format_peers(names, range(len(names)))
+    return "every sample" if account == EVERYONE else "the public"
 
 
 def named_row(row: LedgerRow, roster: Roster | None) -> LedgerRow:

@@ -321,7 +321,7 @@ def test_more_rounds_are_charged_before_they_begin():
 
 def test_a_budget_refuses_before_training():
     budget = PrivacyBudget(epsilon_max=0.5)
-    refusal = r"^private training needs ε=.*owner \*.*budget 0\.5"
+    refusal = r"^private training needs ε=.*every sample.*budget 0\.5"
     with pytest.raises(PrivacyBudgetExceededError, match=refusal):
         trained("softmax", settings(DpGossip(rate=0.5), privacy_budget=budget))
     generous = PrivacyBudget(epsilon_max=50.0)

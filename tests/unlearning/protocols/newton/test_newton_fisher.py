@@ -373,7 +373,7 @@ def test_a_budget_counts_what_later_requests_of_others_cost():
     other = ForgetRequest.samples(peer=2, indices=[0])
     secret = NewtonFisher(state_policy="secret_state")
     first = unlearn(run, REQUEST, secret).as_run()
-    with pytest.raises(PrivacyBudgetExceededError, match="peer:1"):
+    with pytest.raises(PrivacyBudgetExceededError, match="for peer 1 "):
         unlearn(first, other, secret)
     assert unlearn(first, other, NewtonFisher()).certificate.status == "certified"
 
