@@ -6,8 +6,12 @@ from functools import partial
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
-from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS, rdp_to_epsilon
+from dfl_unlearn.accounting.rdp import rdp_curve_of
+from dfl_unlearn.accounting.rdp_conversion import (
+    DEFAULT_ORDERS,
+    EpsilonResult,
+    rdp_to_epsilon,
+)
 from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
 
@@ -71,23 +75,20 @@ def noise_multiplier_for(
     # around the current best order. Fewer orders never give less noise.
     noise = _bisect_noise(partial(enough, list(_WHOLE)), start=1.0)
     for _ in range(10):
-        best = _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).order
+        best = _guarantee(rate, noise, steps, delta).order
         at = DEFAULT_ORDERS.index(best)
         near = DEFAULT_ORDERS[max(0, at - _NEAR) : at + _NEAR + 1]
         if not enough(list(near), noise * (1 - 1e-9)):
             break
         noise = _bisect_noise(partial(enough, list(near)), start=noise)
-    while (
-        _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).epsilon > epsilon
-    ):
+    while _guarantee(rate, noise, steps, delta).epsilon > epsilon:
         noise *= 1 + _WIDTH
     return noise
 
 
-def _sampled_gaussian_curve(rate: float, noise: float, steps: int) -> RdpCurve:
-    return rdp_curve_of(
-        SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
-    )
+def _guarantee(rate: float, noise: float, steps: int, delta: float) -> EpsilonResult:
+    mechanism = SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
+    return rdp_curve_of(mechanism).to_epsilon(delta)
 
 
 def _bisect_noise(enough: Callable[[float], bool], *, start: float) -> float:

@@ -147,10 +147,7 @@ def status_from_assumptions(
 ) -> Status:
     """Return the certificate status implied by a set of assumptions.
 
-    Args:
-        assumptions: Every constant and condition.
-        adaptive: Whether the request was chosen after seeing released models.
-        exact: Whether the outcome equals retraining, with nothing to bound.
+    ``adaptive`` and ``exact`` are as in ``certify``.
 
     Returns:
         ``heuristic`` if any assumption is violated or estimated. Otherwise
@@ -159,9 +156,7 @@ def status_from_assumptions(
     """
     if any(a.state == "violated" or a.source == "estimated" for a in assumptions):
         return "heuristic"
-    if adaptive or any(
-        a.state == "unknown" or a.source == "assumed" for a in assumptions
-    ):
+    if adaptive or any(map(limits_status, assumptions)):
         return "certified_conditional"
     return "exact" if exact else "certified"
 
@@ -694,29 +689,10 @@ def certify(
 ) -> Certificate:
     """Build a certificate, deriving its status and reasons from the assumptions.
 
-    Args:
-        method: Registered name of the protocol.
-        request_id: The forget request.
-        group_size: Size of the forget set, or None if not disclosed.
-        scope: The observer's view.
-        epsilon: The value that holds if all assumptions do; 0 if exact, None if there
-            is none. It becomes ``nominal_epsilon`` if the status carries no guarantee.
-        delta: As for ``epsilon``.
-        sensitivity: Bound on the L2 sensitivity.
-        bound: Source of that bound.
-        noise_std: Standard deviation of the noise.
-        accountant: The accountant that computed epsilon.
-        assumptions: Every constant and condition.
-        observers: The observers of the release.
-        curve: The RDP curve, with the ``rdp`` accountant.
-        exposure: Information that was seen before the request or is still stored.
-        covers: Parameter groups that the guarantee covers.
-        notes: Additional remarks.
-        reference: What the outcome is indistinguishable from, in words. The first note
-            repeats it. See ``Certificate`` for the default.
-        adaptive: Whether the request was chosen after seeing released models.
-        exact: Whether the outcome equals retraining.
-        noise_mode: Source of the noise; secure noise is on a grid.
+    The arguments are the fields of ``Certificate``. ``epsilon`` and ``delta`` hold if
+    all assumptions do, and become nominal if the status carries no guarantee. The first
+    note repeats a stated ``reference``. ``curve`` is the RDP curve of the ``rdp``
+    accountant, and ``exact`` tells whether the outcome equals retraining.
 
     Returns:
         The certificate, with a note if epsilon exceeds 10 and another above 50. For a
@@ -821,10 +797,8 @@ def downgrade_to_pending(
 ) -> Certificate:
     """Downgrade a certificate to ``pending`` because some peers are not corrected.
 
-    Args:
-        certificate: The certificate for the corrected peers.
-        peers: The peers that are not corrected.
-        text: Description of their state; becomes the first reason.
+    ``certificate`` is that of the corrected peers. ``text`` describes the state of the
+    other ``peers``, and becomes the first reason.
 
     Returns:
         A ``pending`` certificate. It has only a nominal epsilon, which refers to

@@ -59,14 +59,9 @@ def release(
     The entry is reserved until the caller calls ``ledger.commit`` after the last
     message.
 
-    Args:
-        value: The value to publish, floating point, any shape.
-        guarantee: The guarantee; it gives the sensitivity and the noise.
-        ledger: The attempt's ledger.
-        rng: The run's random streams.
-        part: This value's own mechanism, if the guarantee composes several values or
-            has secure noise.
-        round: Distinguishes the steps of a protocol in the ledger.
+    ``ledger`` is the attempt's. ``part`` is this value's own mechanism, if the
+    guarantee composes several values or has secure noise. ``round`` distinguishes the
+    steps of a protocol in the ledger.
 
     Returns:
         The value with noise, in its shape and dtype, and the certificate.

@@ -30,7 +30,6 @@ References:
 """
 
 import math
-from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
@@ -39,7 +38,6 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
-from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
 from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 
 _HIGHEST = 2.0**20  # higher orders are not computed; infinity is a valid bound
@@ -49,11 +47,8 @@ _ULPS = 1 + 32 * float(np.finfo(np.float64).eps)
 Values = NDArray[np.float64]
 
 
-def group_curve(
-    mechanism: SampledGaussianMechanism,
-    size: int,
-    orders: Sequence[float] = DEFAULT_ORDERS,
-) -> RdpCurve:
+@lru_cache(maxsize=32)  # a request is checked twice before it is certified
+def group_curve(mechanism: SampledGaussianMechanism, size: int) -> RdpCurve:
     """Return the RDP curve of all steps of a mechanism for a group of samples.
 
     The ``size`` samples are added or removed together, drawn independently, and must
@@ -66,14 +61,7 @@ def group_curve(
         [0.51, 5.51]
     """
     validate.integer(at_least=1, size=size)
-    return _group_curve(mechanism, size, tuple(orders))
-
-
-@lru_cache(maxsize=32)  # a request is checked twice before it is certified
-def _group_curve(
-    mechanism: SampledGaussianMechanism, size: int, orders: tuple[float, ...]
-) -> RdpCurve:
-    one = rdp_curve_of(mechanism, orders)
+    one = rdp_curve_of(mechanism)
     if size == 1:
         return one
     if one.gaussian_like:

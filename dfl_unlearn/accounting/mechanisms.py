@@ -159,6 +159,11 @@ type Mechanism = (
 )
 
 
+def next_float_up(value: float) -> float:
+    """Return the next larger float, which covers the rounding of one operation."""
+    return math.nextafter(value, math.inf)
+
+
 def check_scale(**named: Any) -> None:
     """Check that each named noise scale or sensitivity is finite and not negative.
 

@@ -290,18 +290,18 @@ def charged_late():
 @contextmanager
 def charged_once():
     """Of several independent releases of a request only the first is charged."""
-    charge = PrivacyLedger.charge_owners
+    charge = PrivacyLedger.charge
 
     def broken(self, request_id, owners, observers, mechanism, **fields):
         known = vars(self).setdefault("charged_once", {})
         if request_id in known:
-            entries = tuple(replace(e, draw=e.draw + 1) for e in known[request_id])
+            entry = replace(known[request_id], draw=known[request_id].draw + 1)
         else:
-            entries = charge(self, request_id, owners, observers, mechanism, **fields)
-        known[request_id] = entries
-        return entries
+            entry = charge(self, request_id, owners, observers, mechanism, **fields)
+        known[request_id] = entry
+        return entry
 
-    with mock.patch.object(PrivacyLedger, "charge_owners", broken):
+    with mock.patch.object(PrivacyLedger, "charge", broken):
         yield
 
 

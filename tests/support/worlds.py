@@ -148,7 +148,7 @@ class Watched:
 def watching():
     """Note every release of the package, whoever makes it."""
     seen, logs = Watched(), []
-    release, charge = GaussianRelease.__call__, PrivacyLedger.charge_owners
+    release, charge = GaussianRelease.__call__, PrivacyLedger.charge
     begin = MessageLog.__init__
 
     def begun(self, **fields):
@@ -167,7 +167,7 @@ def watching():
 
     with (
         mock.patch.object(GaussianRelease, "__call__", released),
-        mock.patch.object(PrivacyLedger, "charge_owners", charged),
+        mock.patch.object(PrivacyLedger, "charge", charged),
         mock.patch.object(MessageLog, "__init__", begun),
     ):
         yield seen

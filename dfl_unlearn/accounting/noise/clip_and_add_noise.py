@@ -1,7 +1,7 @@
 """Clip a value, record its release in the ledger, and only then add noise.
 
-Each clipping function returns the resulting sensitivity, and no noise is drawn here
-without a durable ledger entry.
+The projection returns the resulting sensitivity, and no noise is drawn here without a
+durable ledger entry.
 """
 
 import math
@@ -43,40 +43,6 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.rng import RngTree
-
-
-def clip_rows(values: Tensor, clip_norm: float) -> tuple[Tensor, float]:
-    """Clip every row to an L2 norm of at most ``clip_norm``.
-
-    Args:
-        values: One contribution per row, floating point, shape ``(M, P)``.
-        clip_norm: Norm bound C, above 0.
-
-    Returns:
-        The clipped rows (same shape and dtype) and C, the sensitivity of their *sum* to
-        adding or removing one row. Replacing one row changes the sum by up to 2 C, and
-        a mean over M rows by 1/M of that.
-
-    Raises:
-        NumericalError: If a row is not finite.
-
-    Example:
-        >>> rows, sensitivity = clip_rows(torch.tensor([[3.0, 4.0], [0.3, 0.4]]), 1.0)
-        >>> sensitivity, bool((rows[1] == torch.tensor([0.3, 0.4])).all())
-        (1.0, True)
-    """
-    validate.number(above=0, clip_norm=clip_norm)
-    _check_float(values=values)
-    norms = torch.linalg.vector_norm(values.double(), dim=-1, keepdim=True)
-    if not torch.isfinite(norms).all():
-        bad = int(torch.isfinite(norms).flatten().int().argmin())
-        raise NumericalError(
-            f"values: must be finite, got a row {bad} that is not; nothing was sent"
-        )
-    # Rounding to the dtype must not push a clipped row over the bound again.
-    shrink = clip_norm * (1 - 2 * torch.finfo(values.dtype).eps) / norms
-    short = torch.where(norms > clip_norm, values.double() * shrink, values.double())
-    return short.to(values.dtype), float(clip_norm)
 
 
 def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -> float:
@@ -249,9 +215,9 @@ class GaussianRelease:
         steps = (
             None if self.grid is None else to_grid(_to_float64_array(value), self.grid)
         )
-        entry = ledger.charge_owners(
+        entry = ledger.charge(
             request_id,
-            (owner,) if isinstance(owner, str) else owner,
+            owner,
             observers,
             self.mechanism(value.numel()),
             group_size=group_size,
@@ -259,7 +225,7 @@ class GaussianRelease:
             status=status,
             assumptions=assumptions,
             round=round,
-        )[0]
+        )
         outbox = ledger.outbox
         if outbox is not None and self.mode == "secure":
             sent = outbox.kept(entry)

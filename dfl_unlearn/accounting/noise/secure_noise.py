@@ -41,6 +41,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.mechanisms import next_float_up
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     InvalidTypeError,
@@ -132,8 +133,8 @@ def grid_sensitivity(sensitivity: float, grid: float, coordinates: int) -> float
     """
     if sensitivity == 0:
         return 0.0
-    return _next_float_up(
-        sensitivity + _next_float_up(grid * _next_float_up(math.sqrt(coordinates)))
+    return next_float_up(
+        sensitivity + next_float_up(grid * next_float_up(math.sqrt(coordinates)))
     )
 
 
@@ -312,7 +313,3 @@ def _check_steps_fit_float64(
             f"{float(np.abs(steps).max()):.3g}; nothing was sent: use more noise or "
             "rescale the value"
         )
-
-
-def _next_float_up(value: float) -> float:
-    return math.nextafter(value, math.inf)

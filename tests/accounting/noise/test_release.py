@@ -14,7 +14,6 @@ from dfl_unlearn.accounting.mechanisms import DiscreteGaussianMechanism
 from dfl_unlearn.accounting.noise import clip_and_add_noise as release_module
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
-    clip_rows,
     project_ball_,
 )
 from dfl_unlearn.accounting.noise.secure_noise import (
@@ -310,36 +309,6 @@ def test_secure_noise_has_the_scale_it_claims_and_no_other(keyed_bytes):
 # --- bounds --------------------------------------------------------------------------
 
 
-@given(seed=st.integers(0, 2**32 - 1), clip=st.floats(0.01, 100))
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_clipped_rows_keep_direction_and_never_pass_the_bound(dtype, seed, clip):
-    rng = np.random.default_rng(seed)
-    scale = 10 ** rng.uniform(-3, 3, (20, 1))
-    rows = torch.from_numpy(rng.normal(size=(20, 7)) * scale).to(dtype)
-    clipped, sensitivity = clip_rows(rows, clip)
-    assert sensitivity == clip
-    assert clipped.dtype == dtype
-    norms = clipped.double().norm(dim=1)
-    assert (norms <= clip).all()
-    before = rows.double().norm(dim=1)
-    assert torch.equal(clipped[before <= clip], rows[before <= clip])
-    torch.testing.assert_close(norms, before.clamp(max=clip), rtol=1e-6, atol=0)
-    directions = clipped.double() / norms[:, None], rows.double() / before[:, None]
-    torch.testing.assert_close(*directions, rtol=0, atol=1e-6)
-
-
-@given(seed=st.integers(0, 2**32 - 1))
-def test_a_sum_of_clipped_rows_moves_by_at_most_its_sensitivity(seed):
-    rng = np.random.default_rng(seed)
-    rows = torch.from_numpy(rng.normal(size=(6, 3)) * 5)
-    clipped, sensitivity = clip_rows(rows, 1.5)
-    fewer = clipped[1:].sum(0)
-    assert (clipped.sum(0) - fewer).norm() <= sensitivity * (1 + 1e-12)
-    opposite, _ = clip_rows(torch.cat([-rows[:1], rows[1:]]), 1.5)
-    exchanged = (clipped.sum(0) - opposite.sum(0)).norm()
-    assert exchanged <= 2 * sensitivity * (1 + 1e-12)
-
-
 @given(seed=st.integers(0, 2**32 - 1), radius=st.floats(1e-3, 1e3))
 @example(seed=82592, radius=47.31643023624063)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -365,13 +334,9 @@ def test_vectors_inside_the_ball_stay_and_the_rest_is_moved_in_place():
 
 
 def test_bounds_refuse_what_has_no_direction():
-    with pytest.raises(NumericalError, match="a row 1"):
-        clip_rows(torch.tensor([[0.0], [math.nan]]), 1.0)
     with pytest.raises(NumericalError, match="distance"):
         project_ball_(torch.tensor([math.inf]), 1.0)
-    with pytest.raises(InvalidArgumentError, match=r"clip_norm: .* > 0, got 0\.0"):
-        clip_rows(torch.zeros(1, 1), 0.0)
     with pytest.raises(InvalidArgumentError, match=r"radius: .* got -1"):
         project_ball_(torch.zeros(1), -1)
-    with pytest.raises(InvalidTypeError, match=r"values: .* got list"):
-        clip_rows([[1.0]], 1.0)
+    with pytest.raises(InvalidTypeError, match=r"vector: .* got list"):
+        project_ball_([1.0], 1.0)

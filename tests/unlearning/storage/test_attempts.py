@@ -267,12 +267,12 @@ def test_an_attempt_that_would_be_charged_otherwise_is_refused(copies, monkeypat
         asked(folder, "newton-fisher")
     place = folder / "outcomes/r0.newton-fisher/ledger.jsonl"
     before = place.read_bytes()
-    original = PrivacyLedger.charge_owners
+    original = PrivacyLedger.charge
 
     def other(self, *args, **more):
         return original(self, *args, **{**more, "status": "another"})
 
-    monkeypatch.setattr(PrivacyLedger, "charge_owners", other)
+    monkeypatch.setattr(PrivacyLedger, "charge", other)
     with pytest.raises(ReplayDivergedError, match=r"ledger.jsonl line 1: must match"):
         asked(folder, "newton-fisher")
     assert place.read_bytes() == before

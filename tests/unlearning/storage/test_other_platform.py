@@ -304,7 +304,7 @@ def test_a_release_that_differs_by_more_or_was_changed_is_not_sent(tmp_path):
 def test_a_ledger_keeps_its_stored_entry_if_a_cost_is_rounded_differently(tmp_path):
     def charge(ledger, by, observer="public"):
         cost = GaussianMechanism(noise_std=0.4 * (1 + by), sensitivity=0.05)
-        ledger.charge_owners("r0", ("peer:1", "peer:2"), (observer,), cost)
+        ledger.charge("r0", ("peer:1", "peer:2"), (observer,), cost)
         ledger.commit("r0")
         return ledger
 
