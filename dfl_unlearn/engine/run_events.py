@@ -148,10 +148,7 @@ def current_certificates(
 ) -> tuple[Certificate | None, ...]:
     """Return each request's certificate as it holds after all events.
 
-    Args:
-        events: The run's events.
-        issued: The certificate of each request among them, as it was issued.
-        peers: The number of peers.
+    ``issued`` has the certificate of each request among the events, as it was issued.
     """
     positions = [k for k, event in enumerate(events) if event.kind == "request"]
     claims = {

@@ -182,7 +182,7 @@ def _run(scratch: Path) -> Bench:
         load_influence(run, 1)
         for outcome, _ in audits:
             outcome._repr_html_()
-            list(outcome.messages.rows())
+            outcome.messages.to_jsonl()
         run._repr_html_()
         return audits
 

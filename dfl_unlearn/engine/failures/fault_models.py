@@ -172,11 +172,7 @@ class MessageLoss(_AnyPeers):
     p: float
 
     def __post_init__(self) -> None:
-        """Validate the settings.
-
-        Raises:
-            InvalidArgumentError: If nothing would ever arrive.
-        """
+        """Validate the settings."""
         if isinstance(self.p, int | float) and self.p == 1:
             raise InvalidArgumentError(
                 f"p: must be < 1 (nothing would ever arrive), got {self.p}"
@@ -208,11 +204,7 @@ class Delay(_AnyPeers):
     max_staleness: int | None = None
 
     def __post_init__(self) -> None:
-        """Validate the settings.
-
-        Raises:
-            InvalidArgumentError: If the probabilities do not sum to 1.
-        """
+        """Validate the settings."""
         if not 1 <= len(self.probabilities) <= _OLDEST + 1:
             raise InvalidArgumentError(
                 f"probabilities: must be 1 to {_OLDEST + 1} numbers, got "

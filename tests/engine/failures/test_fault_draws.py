@@ -167,7 +167,6 @@ def test_a_split_lets_nothing_across_while_it_lasts():
 def test_duplicates_and_overtaken_messages_are_counted():
     found = draws(Duplicate(p=1.0), Reorder(p=1.0))
     now = found.at(0)
-    assert now.duplicated(0, 1)
     assert now.counts() == {"duplicates": 16, "reordered": 16}
 
 

@@ -1,5 +1,7 @@
 """Messages on a clock: sent until they arrive, in order, once, by those who may."""
 
+import json
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -196,7 +198,7 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
         rounds, doubled = arrival_rounds_and_duplicates(draws, t, edges, copy)
         for edge, came, twice in zip(edges.tolist(), rounds, doubled, strict=True):
             assert came == arrival_round(draws, t, *edge, copy)
-            assert twice == (came >= 0 and draws.at(t).duplicated(*edge, copy))
+            assert twice == (came >= 0 and draws.doubled(t, *np.c_[edge], copy)[0])
             ends.add((int(came) - t if came >= 0 else -1, bool(twice)))
     assert ends == {(-1, False), *((d, b) for d in range(3) for b in (False, True))}
 
@@ -239,7 +241,7 @@ def test_a_log_with_rounds_is_read_back_as_it_was():
     transport.all_reduce("gradient", 8)
     transport.broadcast(0, "noised model", 8, "flood")
     back = MessageLog()
-    for row in transport.log.rows():
+    for row in map(json.loads, transport.log.to_jsonl().splitlines()):
         back.append_row(row)
     assert list(back) == list(transport.log)
     assert (
@@ -252,5 +254,6 @@ def test_a_log_with_rounds_is_read_back_as_it_was():
 def test_a_plain_log_has_no_rounds():
     plain = Transport(Topology.from_graph(nx.cycle_graph(6)))
     plain.exchange("recovery", 8)
-    assert set(plain.log.rows()[0]) == {"step", "kind", "nbytes", "sources", "targets"}
+    first = json.loads(plain.log.to_jsonl().splitlines()[0])
+    assert set(first) == {"step", "kind", "nbytes", "sources", "targets"}
     assert {m.round for m in plain.log} == {None}

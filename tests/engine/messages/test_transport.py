@@ -25,6 +25,10 @@ GRAPHS = {
 }
 
 
+def stored_rows(log):
+    return [json.loads(line) for line in log.to_jsonl().splitlines()]
+
+
 def topology_of(graph):
     return Topology.from_graph(nx.Graph(graph.edges))
 
@@ -129,7 +133,7 @@ def test_a_sum_is_one_row_of_the_log_and_still_tells_every_message():
     way = [(2, 1), (1, 0), (0, 1), (1, 2)]
     assert [(m.step, (m.source, m.target)) for m in log] == list(enumerate(2 * way))
     assert [(*s, *t) for s, t, _ in events(log)] == 2 * way
-    assert [row["step"] for row in log.rows()] == list(range(log.steps))
+    assert [row["step"] for row in stored_rows(log)] == list(range(log.steps))
     assert log.max_edge_bytes() == 24 + 2 * HEADER_BYTES
     assert received_by_peer(log, 3).tolist() == [2, 4, 2]
 
@@ -151,8 +155,11 @@ def test_steps_that_come_again_keep_their_own_kind_size_and_number():
         transport.send(1, 2, kind, size)
         transport.exchange(kind, size)
         transport.broadcast(1, kind, size, "tree")
-    rows = transport.log.rows()
+    rows = stored_rows(transport.log)
     assert [row["targets"] for row in rows] == [[1], [2], [1, 0, 2, 1], [0, 2]] * 4
+    assert [(row["step"], row["kind"]) for row in rows] == list(
+        dict.fromkeys((m.step, m.kind) for m in transport.log)
+    )
     assert [row["nbytes"] - HEADER_BYTES for row in rows[::4]] == [1, 1, 2, 1]
     assert transport.log.max_edge_bytes() == 3 * (5 + 4 * HEADER_BYTES)
     assert transport.log.to_jsonl().splitlines() == [
