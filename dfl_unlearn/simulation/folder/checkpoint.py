@@ -117,10 +117,7 @@ def write_checkpoint(
             f"{error}; the state up to round {safe} is safe"
         ) from error
     _read_verified(folder, place, identity)
-    for number, (_, old) in enumerate(_list_checkpoints(folder)):
-        if number >= keep:
-            with writing(old):
-                shutil.rmtree(old)
+    remove_checkpoints(folder, keep)
     crash_if_requested("checkpoint", done, "purge")
     return place
 
@@ -177,9 +174,9 @@ def load_latest_checkpoint(
     return None
 
 
-def remove_checkpoints(folder: RunFolder) -> None:
-    """Remove all checkpoints of a finished run; the folder must be locked."""
-    for _, place in _list_checkpoints(folder):
+def remove_checkpoints(folder: RunFolder, keep: int = 0) -> None:
+    """Remove all but the ``keep`` newest checkpoints; the folder must be locked."""
+    for _, place in _list_checkpoints(folder)[keep:]:
         with writing(place):
             shutil.rmtree(place)
 
@@ -223,12 +220,13 @@ def _write_atomically(
         sync_folder(folder.root)
     remove_partial_checkpoints(folder)
     arrays = progress.arrays()
+    settings = {key: x for key, x in identity.training.items() if key != "rounds"}
     manifest = {
         "format": RELEASE,
         "run": folder.name,
         "round": done,
         "training": dict(identity.training),
-        "config": _config_hash(identity.training),
+        "config": _json_hash(settings),
         "data": identity.data,
         "graph": identity.graph,
         "requests": list(identity.requests),
@@ -419,10 +417,6 @@ def _describe_array(value: Array) -> dict[str, Any]:
 
 def _hash(value: Array) -> str:
     return sha256(raw_bytes(value)).hexdigest()
-
-
-def _config_hash(training: Mapping[str, Any]) -> str:
-    return _json_hash({k: value for k, value in training.items() if k != "rounds"})
 
 
 def _json_hash(value: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.settings_serialization import stored_fields
@@ -193,7 +194,6 @@ def read_training_record(
     """
     if known is None:
         return None
-    from dfl_unlearn._core.assumption import Assumption
 
     arrays = folder.read_tensors("record/norms.safetensors")
     dynamics = dict(known["dynamics"])
