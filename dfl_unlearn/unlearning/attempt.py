@@ -336,14 +336,11 @@ def carried_out_again(
     chosen: Mapping[str, Any] | None = None,
     branch: str = "",
 ) -> Outcome:
-    """Replay a resolved request against the ledger of its earlier attempt.
+    """Return the outcome of a resolved request's replay, which is not stored.
 
-    ``run`` is the run before that attempt, and ``ledger`` replays the attempt's entries
+    ``run`` is the run before the earlier attempt, and ``ledger`` replays its entries
     (``PrivacyLedger.ahead``). Its ``attempt`` keys the noise. ``statistics`` and
     ``branch`` are those of the outcome, and ``chosen`` the attempt's stored options.
-
-    Returns:
-        The outcome, which is not stored.
     """
     scaled = replace(run, data=with_statistics(run.data, statistics))
     attempt = UnlearningAttempt(

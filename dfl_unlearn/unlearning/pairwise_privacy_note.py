@@ -12,11 +12,10 @@ _CONTINUES_TRAINING = {"dp-gossip": True, "langevin": True, "retrain": False}
 
 
 def with_pairwise_exposure(outcome: Outcome) -> Outcome:
-    """Add to a private run's certificate what a peer that deleted nothing can learn.
+    """Return a private outcome with what a peer that deleted nothing can learn.
 
-    Returns:
-        The outcome with one more line of exposure. That line is a statement of its own,
-        and changes neither status nor epsilon.
+    That line of its exposure is a statement of its own, and changes neither status nor
+    epsilon.
     """
     certificate, name = outcome.certificate, outcome.protocol_name
     if certificate is None or outcome.run.config.private is None:

@@ -117,15 +117,12 @@ class Screening:
 
 
 def add_screening_advice(outcome: Outcome) -> Outcome:
-    """Add a note if the default screening would have rejected an unscreened request.
+    """Return the outcome, with a note if the default screening would have rejected it.
 
     Only the fraction of samples is checked, which is free. A request for entire peers
     gets no note, since it always asks for all samples. Neither do one or two samples,
     an outcome that changes no model, or an exact one, which has no error that could
     grow with the request.
-
-    Returns:
-        The outcome, with the note if one applies.
     """
     request = outcome.request
     if request.kind == "peer" or request.is_whole_peers or outcome.guarantee.is_exact:

@@ -1,11 +1,10 @@
 """Execution of a single-model method on the device of its task."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import wraps
 
 import torch
-from torch import Tensor
 
 from dfl_unlearn._core.placement import HOST, Placement
 from dfl_unlearn.data.batch import TensorBatch
@@ -36,7 +35,8 @@ def on_task_device[Unlearn: Callable[..., LocalOutcome]](unlearn: Unlearn) -> Un
         with Placement.on(device).entered():
             outcome = unlearn(method, moved_task(task, device), rng, **options)
         params = outcome.params.to(task.params.device)
-        return replace(outcome, params=params, personal=_on_cpu(outcome.personal))
+        personal = {name: tensor.cpu() for name, tensor in outcome.personal.items()}
+        return replace(outcome, params=params, personal=personal)
 
     return moved  # type: ignore[return-value]
 
@@ -76,7 +76,3 @@ def moved_task(
         retain=moved(task.retain),
         device=device,
     )
-
-
-def _on_cpu(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: tensor.cpu() for name, tensor in tensors.items()}

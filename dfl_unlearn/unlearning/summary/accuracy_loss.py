@@ -64,9 +64,6 @@ def add_accuracy_loss_note(outcome: Outcome, recorder: RecoveryRecorder) -> Outc
 
     ``retrain`` gets none, since it defines what the removal of the data costs. An
     outcome that is held for review already has such a note.
-
-    Returns:
-        The outcome, with the note if one applies.
     """
     solver = outcome.protocol_name, outcome.chosen.get("solver")
     retrains = outcome.protocol_name == "retrain" or solver == (
