@@ -30,6 +30,7 @@ References:
 """
 
 import math
+from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
@@ -38,6 +39,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
+from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
 from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 
 _HIGHEST = 2.0**20  # higher orders are not computed; infinity is a valid bound
@@ -47,8 +49,11 @@ _ULPS = 1 + 32 * float(np.finfo(np.float64).eps)
 Values = NDArray[np.float64]
 
 
-@lru_cache(maxsize=32)  # a request is checked twice before it is certified
-def group_curve(mechanism: SampledGaussianMechanism, size: int) -> RdpCurve:
+def group_curve(
+    mechanism: SampledGaussianMechanism,
+    size: int,
+    orders: Sequence[float] = DEFAULT_ORDERS,
+) -> RdpCurve:
     """Return the RDP curve of all steps of a mechanism for a group of samples.
 
     The ``size`` samples are added or removed together, drawn independently, and must
@@ -61,7 +66,14 @@ def group_curve(mechanism: SampledGaussianMechanism, size: int) -> RdpCurve:
         [0.51, 5.51]
     """
     validate.integer(at_least=1, size=size)
-    one = rdp_curve_of(mechanism)
+    return _group_curve(mechanism, size, tuple(orders))
+
+
+@lru_cache(maxsize=32)  # a request is checked twice before it is certified
+def _group_curve(
+    mechanism: SampledGaussianMechanism, size: int, orders: tuple[float, ...]
+) -> RdpCurve:
+    one = rdp_curve_of(mechanism, orders)
     if size == 1:
         return one
     if one.gaussian_like:

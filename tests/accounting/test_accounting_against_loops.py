@@ -412,7 +412,7 @@ def test_clipped_vectors_are_inside_their_ball_in_exact_arithmetic(dtype):
     eps = torch.finfo(dtype).eps
     for radius, *entries in cases((0.2, 0.9), *[(1, 9)] * 5):
         vector = call(torch.tensor, entries, dtype=dtype)
-        clipped = vector * (radius * (1 - 2 * eps) / float(vector.norm()))
+        clipped = vector * float(radius * (1 - 2 * eps) / float(vector.norm()))
         if dtype == torch.float64:
             # A computed norm errs by up to P + 8 roundoffs, and twice that is spared.
             for outside in (vector.clone(), clipped):

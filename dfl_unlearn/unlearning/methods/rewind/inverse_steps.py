@@ -40,6 +40,7 @@ LARGEST_RESIDUAL = 1e-8
 _EPS = float(torch.finfo(torch.float64).eps)
 _FLOOR = 1e-13  # residuals of this size are rounding
 _PATIENCE = 5
+_STEPS_PER_ESTIMATE = 5  # of the curvature
 _MOST_SWEEPS = 1000
 _MOST_NEWTON = 30
 _HALVINGS = 20
@@ -67,7 +68,6 @@ class ReconstructedState:
         error: Distance to the true training state, from propagated residuals and
             rounding. A bound if L is known, otherwise an estimate. A measured curvature
             above L is used in its place.
-        bounded: Whether L is known and no measurement contradicts it.
         exceeded: Whether a measured curvature exceeded L, which is then not a bound.
         amplification: Product of ``1/(1 - eta lambda_max)`` over the steps, with the
             eigenvalue estimated every few steps. Times 1e-16, this is the expected
@@ -78,7 +78,6 @@ class ReconstructedState:
 
     params: Tensor
     error: float
-    bounded: bool
     exceeded: bool
     amplification: float
     residual: float
@@ -123,7 +122,6 @@ def invert_last_steps(
     decay: float = 0.0,
     smoothness: float | None = None,
     rounding: float = 0.0,
-    check_every: int = 5,
     stop: Callable[[], bool] = lambda: False,
     count: Callable[[int], None] = lambda _: None,
 ) -> ReconstructedState | None:
@@ -142,7 +140,7 @@ def invert_last_steps(
             return None
         step = len(rates) - 1 - back
         rate, objective = float(rates[step]), objective_of(step)
-        if back % check_every == 0:
+        if back % _STEPS_PER_ESTIMATE == 0:
             curvature = _estimate_hessian_norm(objective, state, decay, rng)
             count(2 * objective.rows * _ITERATIONS)
         known = curvature if smoothness is None else max(smoothness, curvature)
@@ -163,7 +161,6 @@ def invert_last_steps(
     return ReconstructedState(
         params=state,
         error=error,
-        bounded=smoothness is not None and not exceeded,
         exceeded=exceeded,
         amplification=amplification,
         residual=residual,

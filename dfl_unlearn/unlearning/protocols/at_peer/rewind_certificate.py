@@ -43,7 +43,11 @@ from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.loop import initial_state
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
-from dfl_unlearn.unlearning.certificates.exact import certify_exact, repeated_training
+from dfl_unlearn.unlearning.certificates.exact import (
+    certify_exact,
+    repeated_training,
+    retain_set_only,
+)
 from dfl_unlearn.unlearning.certificates.shared_assumptions import certify_gaussian
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
@@ -320,12 +324,9 @@ def exact_certificate(run: TrainedRun, request: ResolvedRequest) -> Certificate:
         request,
         method="at-peer",
         assumptions=(
-            Assumption(
-                name="training data",
-                value="retain set only",
-                source="proven",
-                note="all peers restarted from the initial parameters; the forgotten "
-                "samples have weight 0 in every step",
+            retain_set_only(
+                "all peers restarted from the initial parameters; the forgotten "
+                "samples have weight 0 in every step"
             ),
             *run.conditions(request),
         ),

@@ -63,15 +63,6 @@ class PriorBound:
         return {name: value for name, value in found.items() if value < math.inf}
 
 
-def why_no_bound(run: TrainedRun) -> str:
-    """Return why no variant has a bound on this run, or an empty string."""
-    if run.config.faults:
-        return "in a network with faults: it relies on the training record"
-    if not (run.model.convex and run.model.l2 > 0):
-        return "for a model that is not strongly convex"
-    return ""
-
-
 def infinite_bound(why: str) -> PriorBound:
     """Return an infinite bound whose sentence gives the reason."""
     return PriorBound(sentence=f"bound before the correction: none is known {why}")
@@ -81,8 +72,12 @@ def bound_after_one_newton_step(
     protocol: NewtonFields, run: TrainedRun, request: ResolvedRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound after one Newton step from the mean model ``theta``."""
-    if why := why_no_bound(run):
-        return infinite_bound(why)
+    if run.config.faults:
+        return infinite_bound(
+            "in a network with faults: it relies on the training record"
+        )
+    if not (run.model.convex and run.model.l2 > 0):
+        return infinite_bound("for a model that is not strongly convex")
     model = run.model
     constants, origin = _proven_model_constants(run)
     change = float(constants["hessian_lipschitz"].value)
