@@ -11,6 +11,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.ledger.account_names import in_words
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, LedgerEntry, Observer
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
@@ -58,14 +59,9 @@ def release(
     The entry is reserved until the caller calls ``ledger.commit`` after the last
     message.
 
-    Args:
-        value: The value to publish, floating point, any shape.
-        guarantee: The guarantee; it gives the sensitivity and the noise.
-        ledger: The attempt's ledger.
-        rng: The run's random streams.
-        part: This value's own mechanism, if the guarantee composes several values or
-            has secure noise.
-        round: Distinguishes the steps of a protocol in the ledger.
+    ``ledger`` is the attempt's. ``part`` is this value's own mechanism, if the
+    guarantee composes several values or has secure noise. ``round`` distinguishes the
+    steps of a protocol in the ledger.
 
     Returns:
         The value with noise, in its shape and dtype, and the certificate.
@@ -121,8 +117,9 @@ def record_release_without_noise(
             assumptions=(cause,),
         )
     except PrivacyBudgetExceededError:
+        whom = in_words(owner, ledger.roster)
         raise PrivacyBudgetExceededError(
-            f"privacy_budget: must have no limit for owner {owner} if {cause}, got "
+            f"privacy_budget: must have no limit for {whom} if {cause}, got "
             f"one; epsilon would be infinite. Nothing was sent; {remedy}"
         ) from None
     ledger.commit(request_id)
