@@ -8,8 +8,11 @@ from contextvars import ContextVar
 @contextmanager
 def temporarily_set[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a context variable a value for a block, then restore the previous one."""
-    with variable.set(value):
+    token = variable.set(value)
+    try:
         yield
+    finally:
+        variable.reset(token)
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from time import monotonic
 from typing import Any, TextIO
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.context_variables import temporarily_set
 
 QUIET_SECONDS = 2.0
 SWITCH = "DFL_UNLEARN_PROGRESS"
@@ -125,7 +126,7 @@ def counted[T](items: Sequence[T], label: str, unit: str) -> Iterator[T]:
 @contextmanager
 def showing_progress(shown: bool) -> Iterator[None]:
     """Hide all phases in the block unless ``shown``; inner blocks cannot undo it."""
-    with _SHOWN.set(shown and _SHOWN.get()):
+    with temporarily_set(_SHOWN, shown and _SHOWN.get()):
         yield
 
 

@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.context_variables import temporarily_set
 from dfl_unlearn._core.files.filesystem import (
     flush_to_disk,
     is_flush_deferred,
@@ -73,7 +74,7 @@ def together() -> Iterator[None]:
         return
     waiting = _PendingWrites()
     try:
-        with _WAITING.set(waiting):
+        with temporarily_set(_WAITING, waiting):
             yield
         for place, temporary in waiting.files.items():
             with writing(place):

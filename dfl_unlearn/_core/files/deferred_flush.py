@@ -36,14 +36,17 @@ def defer_flushes(folder: Path) -> Iterator[None]:
     if not _write_unflushed_marker(folder):
         yield
         return
-    with PUT_OFF.set(_DeferredFlush(folder)):
-        try:
-            yield
-        except BaseException:
-            with suppress(Exception):  # report the original error
-                flush_now()
-            raise
+    token = PUT_OFF.set(_DeferredFlush(folder))
+    try:
+        yield
+    except BaseException:
+        with suppress(Exception):  # report the original error
+            flush_now()
+        raise
+    else:
         flush_now()
+    finally:
+        PUT_OFF.reset(token)
 
 
 def flush_now() -> None:
