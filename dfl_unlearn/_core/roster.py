@@ -177,11 +177,11 @@ class Roster:
         return sum(map(len, self._by_number.values())) == len(self.names)
 
     def _out_of_range(self, position: int) -> str:
-        n = len(self.names)
-        return (
-            f"peer: must be in 0..{n - 1}, got {validate.safe_repr(position)}; this "
-            f"network has {n} peers"
-        )
+        n, got = len(self.names), validate.safe_repr(position)
+        hint = f"this network has {n} peers"
+        if named := self._by_number.get(position):
+            hint = f"that is the name of the peer at position {named[0]}"
+        return f"peer: must be in 0..{n - 1}, got {got}; {hint}"
 
     def _suggestion(self, peer: Peer) -> str:
         """Suggest similar names, or list a few existing ones."""

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
@@ -580,3 +581,10 @@ def test_the_local_module_takes_batches_of_several_inputs():
         ((x, _),) = local.batches("forget")
         expected = run.model.predict(run.state.params[1], x)
         torch.testing.assert_close(local.module(x), expected)
+
+
+def test_a_name_in_place_of_a_position_is_told_its_position():
+    run = train(topology=nx.path_graph([79, 205, 533, 600]))
+    peers = context(run, ForgetRequest.whole_peer(533))
+    with pytest.raises(InvalidArgumentError, match="name of the peer at position 1"):
+        peers.neighbours(205)
