@@ -133,7 +133,7 @@ def test_the_summary_shows_the_owner_that_remembers_most():
     inputs = data.store.inputs[data.store.labels == 1]
     remembered = (outcome.module(2)(inputs).argmax(1) == 1).double().mean()
     assert remembered > 0.5
-    assert f"; at the owner {remembered:.4f}" in str(outcome)
+    assert f"; at one of the owners {remembered:.4f}" in str(outcome)
 
 
 @pytest.mark.long
@@ -159,6 +159,25 @@ class OnlyTheOwnerRemembers:
         models[request.requester] = peers.models[request.requester]
         peers.adopt(models)
         return peers.outcome()
+
+
+@dataclass(frozen=True)
+class TwoOwnersRemember:
+    def unlearn(self, run, request, rng):
+        peers = dfl.ProtocolContext(self, run, request)
+        models = dfl.unlearn(run, request, "retrain").state.params.clone()
+        models[1] = models[1].lerp(peers.models[1], 0.9)
+        models[4] = peers.models[4]
+        peers.adopt(models)
+        return peers.outcome()
+
+
+def test_the_note_on_a_class_names_the_owner_that_remembers_most(run):
+    result = dfl.compare(run, dfl.ForgetRequest.class_(3), [TwoOwnersRemember()])
+    scores = result.to_frame(peers=True).query("world == 'after'").set_index("peer")
+    remembered = scores["test-accuracy-gone"]
+    assert remembered[4] > remembered[1] > 0.5
+    assert "at one of the owners, peer 4, the forgotten-class" in words(result)
 
 
 @pytest.mark.parametrize("reference", [False, True])

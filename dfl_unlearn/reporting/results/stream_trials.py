@@ -12,6 +12,7 @@ import numpy as np
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.stream_results import (
@@ -70,7 +71,7 @@ def stream_trials[T: Trial](results: StreamResults, blank: T) -> Iterator[T]:
         scores = {"before": results.before, "after": after | _at_end(stream, count)}
         if results.reference and retrained:
             scores["reference"] = _at_end(results.reference, count)
-        claim = attempt.claim if attempt else ""
+        claim = attempt.statement if attempt else NO_REQUEST
         found = [*_losses(results, stream), *_outside_the_budget(stream)]
         found = with_judged_forgetting(
             found, stream.name, claim, scores, sum(results.sizes)

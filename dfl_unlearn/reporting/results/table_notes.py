@@ -14,7 +14,7 @@ from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
-from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE
+from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.evaluation.training_scores import (
     EPSILON,
@@ -88,14 +88,14 @@ def select_notes(settings: Mapping[str, Sequence[Row]]) -> tuple[Note, ...]:
 def with_judged_forgetting(
     notes: Sequence[Note],
     method: str,
-    claim: str,
+    claim: GuaranteeStatement,
     scores: Worlds,
     samples: float = math.inf,
 ) -> list[Note]:
     """Judge forgetting by mean scores; a note on an owner stays if they hide it."""
     judged = forgetting_note(
         method,
-        claim,
+        "exact" if claim.holds and claim.is_exact else claim.status,
         before=scores.get("before", {}),
         after=scores.get("after", {}),
         retrained=scores.get("reference", {}),
@@ -170,10 +170,10 @@ def _notes_of_setting(rows: Sequence[Row]) -> Iterator[tuple[str, Note]]:
     references = {"before": means.get("before", {}), "reference": retrained}
     for row in tried:
         own = {trial.run: list(_notes_of_trial(trial)) for trial in row.trials}
-        notes = _over_runs(own)
+        notes = _over_runs(_with_one_kind_of_forgetting(own))
         if row.runs > 1:  # the table shows means, so the note must describe these
             scores = references | {"after": row.scores}
-            notes = with_judged_forgetting(notes, row.method, row.claim, scores)
+            notes = with_judged_forgetting(notes, row.method, row.statement, scores)
         if cannot_retrain:  # which is what the advice on forgetting asks for
             notes = [
                 Note(note.short, note.kind) if note.kind == WEAK_FORGETTING else note
@@ -182,6 +182,21 @@ def _notes_of_setting(rows: Sequence[Row]) -> Iterator[tuple[str, Note]]:
         if row.reason and (row.runs or row.reason is not NOT_RUN):
             notes.append(missing_note(row.method, row.reason, row.runs))
         yield from ((row.method, note) for note in notes)
+
+
+def _with_one_kind_of_forgetting[K](
+    by_run: Mapping[K, Sequence[Note]],
+) -> Mapping[K, Sequence[Note]]:
+    """Count the runs that failed on average together with those at an owner."""
+    if not any(note.kind == AT_OWNER for own in by_run.values() for note in own):
+        return by_run
+    return {
+        run: [
+            Note(note, AT_OWNER, note.short) if note.kind == WEAK_FORGETTING else note
+            for note in own
+        ]
+        for run, own in by_run.items()
+    }
 
 
 def _notes_of_trial(trial: Trial) -> Iterator[Note]:

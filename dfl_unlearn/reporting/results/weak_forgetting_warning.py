@@ -5,7 +5,11 @@ from collections.abc import Iterator
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS, ResultsTable
 from dfl_unlearn.reporting.results.run_view import network_scores
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.summary.forgetting_note import TITLES, forgetting_note
+from dfl_unlearn.unlearning.summary.forgetting_note import (
+    TITLES,
+    forgetting_note,
+    remembered,
+)
 from dfl_unlearn.unlearning.summary.forgetting_scores import (
     ForgettingScores,
     note_on_outcome,
@@ -28,7 +32,9 @@ def _notes_at_owners(name: str, outcome: Outcome, table: ResultsTable) -> Iterat
         if row["peer"] in scores and row["metric"] in TITLES:
             scores[row["peer"]][row["world"]][row["metric"]] = row["value"]
     samples = outcome.request.size(outcome.run.data)
-    for owner, own in scores.items():
+    worst_first = sorted(scores, key=lambda owner: -remembered(scores[owner]["after"]))
+    for owner in worst_first:
+        own = scores[owner]
         # Only a finding is worth a pass over a request that may have many owners.
         before, after, retrained = own.values()
         if forgetting_note(

@@ -64,7 +64,7 @@ def forgetting_note(
         estimated: Whether ``retrained`` is only an estimate.
         label: The protocol's ``label``, for advice that depends on it.
         stronger: A setting of the protocol that may forget more.
-        owner: The peer whose scores these are; "" for the means.
+        owner: The words for the peer whose scores these are; "" for the means.
     """
     known = [m for m in TITLES if m in before and m in after]
     if status in ("exact", "pending") or not known:
@@ -116,6 +116,12 @@ def forgetting_note(
     return Note.advising(kind, finding, remedy)
 
 
+def remembered(scores: Mapping[str, float]) -> float:
+    """Return the most direct score of forgetting, signed so that higher is worse."""
+    metric = next((name for name in TITLES if name in scores), "")
+    return scores.get(metric, 0) * (-1 if metric in _ERRORS else 1)
+
+
 def _format(metric: str, value: float) -> str:
     return f"{100 * value:.1f} %" if metric in _FRACTIONS else f"{value:.3g}"
 
@@ -130,7 +136,7 @@ def _change(
     new = _format(metric, after[metric])
     verb = "stayed at" if old == new else f"went from {old} to"
     if owner:
-        return f"at the owner, {owner}, the {TITLES[metric]} {verb} {new}"
+        return f"at {owner}, the {TITLES[metric]} {verb} {new}"
     return f"the peers' mean {TITLES[metric]} {verb} {new}"
 
 

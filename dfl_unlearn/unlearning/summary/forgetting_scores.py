@@ -72,7 +72,8 @@ def note_on_outcome(
         stronger_setting = suggest(outcome.run, outcome.request)
     owner_name = ""
     if owner is not None:
-        owner_name = format_peer(outcome.run.topology.labels, owner)
+        peer = format_peer(outcome.run.topology.labels, owner)
+        owner_name = f"{_an_owner(outcome)}, {peer}"
     return forgetting_note(
         name,
         "none" if outcome.certificate is None else outcome.certificate.status,
@@ -85,6 +86,10 @@ def note_on_outcome(
         stronger=stronger_setting,
         owner=owner_name,
     )
+
+
+def _an_owner(outcome: Outcome) -> str:
+    return "the owner" if len(outcome.request.peers) == 1 else "one of the owners"
 
 
 def needs_judging(outcome: Outcome) -> bool:
@@ -219,7 +224,8 @@ class ForgettingScores:
         # ``clearly_changed`` tests only the direction of forgetting.
         remembers_more = self._clearly_changed(own["after"], mean)
         if remembers_more or self._clearly_changed(mean, own["after"]):
-            return f"; at the owner {own['after']:.4f}, before {own['before']:.4f}"
+            scores = f"{own['after']:.4f}, before {own['before']:.4f}"
+            return f"; at {_an_owner(self._outcome)} {scores}"
         return ""
 
     @cached_property

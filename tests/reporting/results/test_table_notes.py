@@ -6,6 +6,7 @@ import pytest
 
 import dfl_unlearn as dfl
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.migrations import upgraded
 from dfl_unlearn.reporting.results.attempts import CaseAttempt
 from dfl_unlearn.reporting.results.case_notes import (
@@ -15,7 +16,10 @@ from dfl_unlearn.reporting.results.case_notes import (
 )
 from dfl_unlearn.reporting.results.merged_trials import merge_trials
 from dfl_unlearn.reporting.results.missing_results import missing_reason
-from dfl_unlearn.reporting.results.table_notes import select_notes
+from dfl_unlearn.reporting.results.table_notes import (
+    select_notes,
+    with_judged_forgetting,
+)
 from dfl_unlearn.reporting.results.trial import Trial
 
 
@@ -75,6 +79,22 @@ def test_a_missing_run_is_explained_by_the_kind_of_its_reason(error, words):
     missing = Trial(method="slow", seed=1, reason=missing_reason(error, "no"))
     (note,) = notes_of(ring=[trial("slow", 0), missing])
     assert note.startswith(f"slow has only 1 of its runs; {words}")
+
+
+def test_a_run_that_failed_on_average_counts_among_those_with_a_note_at_an_owner():
+    at_owner = Note("slow remembers at an owner.", "weak-forgetting-at-owner")
+    on_average = Note("slow remembers everywhere.", "weak-forgetting")
+    runs = [trial("slow", 0, at_owner), trial("slow", 1, on_average), trial("slow", 2)]
+    (note,) = notes_of(ring=runs)
+    assert note.endswith("2 of 3 runs have such a note.")
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_conditionally_exact_result_is_not_told_to_retrain(is_exact):
+    means = {"before": 0.9, "after": 0.8, "reference": 0.1}
+    scores = {world: {"attack-success": mean} for world, mean in means.items()}
+    claim = GuaranteeStatement(status="certified_conditional", is_exact=is_exact)
+    assert bool(with_judged_forgetting([], "it", claim, scores)) != is_exact
 
 
 def test_the_infinite_value_of_a_single_run_is_shown():

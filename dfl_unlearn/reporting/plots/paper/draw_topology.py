@@ -194,6 +194,7 @@ def _place_names(
     ways = np.stack([np.sin(turn), -np.cos(turn)], axis=1)  # first below the node
     nodes, centres, reaches = KDTree(at), np.empty((0, 2)), np.empty((0, 2))
     # Where all are named, long lines come second, and take no place next to a node.
+    attempts: list[tuple[int, Sequence[int]]]
     attempts = [(i, _LEADERS[:1]) for i in names if len(at) <= _ALL_NAMED]
     attempts += [(i, _LEADERS if i in marked else _LEADERS[:1]) for i in names]
     placed = set()
