@@ -122,12 +122,12 @@ def _member_and_nonmember_indices(
 def loss_attack_samples(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | None:
     """Return the members and non-members of a loss attack.
 
-    For classification they come from ``matched_nonmembers``; the result is None if no
-    forget class has test samples. Otherwise they are the entire forget set and equally
-    many test samples, or all test samples if there are fewer.
+    For classes and numeric targets they come from ``matched_nonmembers``; the result is
+    None if no forget class has test samples. For others, such as texts, they are the
+    entire forget set and equally many test samples, or all if there are fewer.
     """
     forgotten, tests = view.rows("forget"), view.rows("test")
-    if view.data.num_classes:
+    if view.data.num_classes or forgotten.is_regression:
         try:
             rows = matched_nonmembers(view)
         except MissingInputError:

@@ -65,10 +65,10 @@ def test_there_is_nothing_to_compare_without_test_rows_of_the_forgotten_classes(
     assert loss_attack_samples(labelled_view([0, 1], [2], [2, 2])) is None
 
 
-def test_without_classes_as_many_test_rows_as_forgotten_ones_are_compared():
+def test_a_regression_compares_the_largest_multiple_of_test_rows():
     view = EvaluationView.of(random_outcome(regression=True))
     members, others = loss_attack_samples(view)
-    assert len(members) == len(others) == 3
+    assert (len(members), len(others)) == (3, len(view.holdout) // 3 * 3)
     assert torch.isin(others.inputs, view.holdout.inputs).all()
 
 

@@ -37,3 +37,19 @@ def test_after_a_departure_the_scores_and_the_curve_are_of_the_remaining_models(
     curves = dfl.plot(result, "roc", metric="mia-loss-auc").frame()
     curve = curves.query("method == 'tuned'")
     assert np.trapezoid(curve["tpr"], curve["fpr"]) == pytest.approx(np.mean(areas))
+
+
+@pytest.mark.long
+def test_the_rate_at_one_percent_lies_on_the_curve_of_a_regression():
+    inputs = torch.randn(500, 40, generator=torch.Generator().manual_seed(0))
+    targets, sizes = inputs[:, -1].sign(), [24, 30, 20, 426]
+    *own, test = zip(inputs[:, :-1].split(sizes), targets.split(sizes), strict=True)
+    data = dfl.PeerData.from_tensors(own, test)
+    config = dfl.SimulationConfig.plain(rounds=30)
+    run = dfl.simulate("path", data, "linear", config)
+    request = dfl.ForgetRequest.whole_peer(0)
+    result = dfl.compare(run, request, ["retrain"], metrics=["mia-tpr-at-1"])
+    curve = dfl.plot(result, "roc").frame().query("method == 'before' and fpr <= 0.01")
+    assert curve["tpr"].max() > 0
+    measured = result.to_frame().loc["before", "mia-tpr-at-1"]
+    assert measured == pytest.approx(curve["tpr"].max())

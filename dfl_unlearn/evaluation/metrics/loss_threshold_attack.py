@@ -17,7 +17,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import tpr_at_fpr
-from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers
+from dfl_unlearn.evaluation.nonmembers import loss_attack_samples
 
 
 @metrics.register("mia-loss-auc")
@@ -38,7 +38,7 @@ def mia_loss_auc(view: EvaluationView) -> Tensor:
     rows = loss_attack_samples(view)
     if rows is None:
         return torch.full((view.n,), torch.nan, dtype=torch.float64)
-    inside, outside = _negative_losses(view, *rows, matched=view.data.num_classes > 0)
+    inside, outside = _negative_losses(view, *rows)
     return torch.from_numpy(auc(inside, outside))
 
 
@@ -47,27 +47,27 @@ def mia_loss_auc(view: EvaluationView) -> Tensor:
 def mia_tpr_at_1(view: EvaluationView) -> Tensor:
     """Membership inference TPR at 1 % FPR of the loss attack.
 
-    0.01 means indistinguishable. False positives are counted on test samples with the
-    class distribution of the forget set, in the largest available multiple of its size.
-    Fewer than 100 cannot resolve that rate, and give NaN. Unlike an average such as the
-    AUC, this reveals samples that are identified with certainty.
+    0.01 means indistinguishable. False positives are counted on the non-members of
+    ``mia-loss-auc``, so this is a point on its curve. Fewer than 100 cannot resolve
+    that rate, and give NaN. Unlike an average such as the AUC, this reveals samples
+    that are identified with certainty.
 
     References:
         Carlini et al. (2022) [partial], Membership inference attacks from first
         principles.
     """
-    rows = matched_nonmembers(view)
-    if len(rows.others) < 100:
+    rows = loss_attack_samples(view)
+    if rows is None or len(rows[1]) < 100:
         return torch.full((view.n,), torch.nan, dtype=torch.float64)
-    inside, outside = _negative_losses(view, rows.members, rows.others, matched=True)
+    inside, outside = _negative_losses(view, *rows)
     return torch.from_numpy(tpr_at_fpr(inside, outside, 0.01))
 
 
 def _negative_losses(
-    view: EvaluationView, *sides: TensorBatch, matched: bool
+    view: EvaluationView, *sides: TensorBatch
 ) -> Iterator[NDArray[np.float64]]:
     """Yield the negative losses of both sides, cached across attacks."""
     for side, batch in enumerate(sides):
-        key = ("losses", view.cached_as, matched, side)
+        key = ("losses", view.cached_as, side)
         common = view.cached_as == "reference"  # retrain has the same models
         yield -view.cache.get(key, partial(view.losses, batch), common=common).numpy()
