@@ -4,7 +4,7 @@ import numpy as np
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
-from dfl_unlearn._core.peer_names import peer_numbers
+from dfl_unlearn._core.peer_names import has_names, peer_numbers
 from dfl_unlearn._core.wording import truncated
 from dfl_unlearn.evaluation.influence import influence
 from dfl_unlearn.reporting.figure_data.influence import network_note
@@ -31,7 +31,7 @@ from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 _DECADES = 4  # of the colour scale, at most
 _LETTERS = 14  # of a name
-_MOST_LINES = 40  # between blocks
+_MOST_LINES = 40  # between blocks, and names in the caption
 
 
 @plots.register("influence-matrix")
@@ -109,5 +109,8 @@ def draw_matrix(
     if matrix.group is not None:
         listed = ", ".join(f"{name} ({len(peers)})" for name, peers in blocks)
         add_caption(figure, f"The peers are ordered by {matrix.group}: {listed}")
+    elif len(named) < len(order) <= _MOST_LINES and has_names(first.labels):
+        listed = ", ".join(first.labels[peer] for peer in order)
+        add_caption(figure, f"In order, the peers are {listed}")
     add_caption(figure, network_note(first, first.labels))
     keep_rows(figure, lambda: matrix.to_frame().to_dict("records"))

@@ -13,6 +13,7 @@ from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.metrics import direction_of, metric_named
 from dfl_unlearn.evaluation.metrics import metrics as registry
+from dfl_unlearn.evaluation.stream_results import CAPACITY
 from dfl_unlearn.reporting.results.best_values import (
     NOISE_FLOOR,
     TIE_MARGIN,
@@ -169,6 +170,8 @@ def text_table(
         columns = [column.with_one_unit(rows) for column in columns]
     chosen = [column.metric for column in columns]
     details = details_of(rows)
+    if metrics is not None and CAPACITY not in chosen:
+        details = [x for x in details if not x.name.startswith(CAPACITY)]
     judged = metrics is None and any(row.match for row in rows)
 
     def cells(row: Row, retrained: Scores) -> list[str]:

@@ -29,3 +29,11 @@ def test_no_line_to_a_node_runs_under_a_name(first):
         for name in names:
             inner = Text.get_window_extent(name).padded(-2)
             assert not inner.count_contains(np.linspace(*ends, 50)), name.get_text()
+
+
+def test_the_caption_lists_the_peers_that_a_narrow_matrix_cannot_name():
+    graph = nx.florentine_families_graph()
+    run = dfl.simulate(graph, blobs([10] * 15), "logistic", rounds=2)
+    figure = dfl.plot(dfl.influence(run), size="column")
+    assert len(figure.axes[0].get_yticks()) < 15
+    assert ", ".join(graph) in figure.caption

@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from exported_tables import markdown_rows
+from networks import blobs
 from reporting.shown_results import GRAPH, REQUESTS, comparison, data, trained
 from scipy import stats
 
@@ -354,3 +355,11 @@ def test_a_printed_cost_is_accepted_as_a_metric(wide):
     assert result.shown_metrics == ("cost-payload-bytes",)
     figure = dfl.plot(wide, "lines", axis="topology", metric="bytes")
     assert set(figure.frame()["metric"]) == {"cost-payload-bytes"}
+
+
+def test_the_end_of_a_capacity_is_exported_only_with_that_capacity():
+    run = dfl.simulate("ring", blobs([30, 20, 25, 35]), "logistic", rounds=20)
+    requests = [dfl.ForgetRequest.samples(peer, [0, 1]) for peer in (0, 2)]
+    result = dfl.compare(run, requests, [dfl.NewtonFisher(epsilon=1e-9), "retrain"])
+    assert "end of capacity" in result.to_markdown(metrics=["capacity"])
+    assert "end of capacity" not in result.to_markdown(metrics=["test-accuracy"])
