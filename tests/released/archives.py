@@ -5,7 +5,7 @@ from functools import cache
 from pathlib import Path
 
 HERE = Path(__file__).parent
-RELEASES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10)
+RELEASES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11)
 
 
 @cache
