@@ -63,7 +63,8 @@ def test_the_means_are_those_of_compare_and_are_computed_once(scenario, monkeypa
     row = means.loc["defaults", "fine-tune"]
     assert row["gap"] == pytest.approx(sum(gaps) / 2, rel=1e-5)
     assert means["matches-retraining"]["defaults", "retrain"] == "yes"
-    assert row["cost"] == means["cost"]["50", "fine-tune"] == pytest.approx(7 / 20)
+    assert row["cost"] == means["cost"]["50", "fine-tune"]
+    assert row["cost"] == pytest.approx(7 / 20, abs=1e-5)  # counts are rounded
     assert "must have features" in means["reason"]["defaults", "manif-smc"]
     written = path.read_bytes()
     monkeypatch.setattr(script, "replicate", None)

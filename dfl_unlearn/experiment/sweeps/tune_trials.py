@@ -73,6 +73,7 @@ class TuningTrial:
             For other requests it is NaN, unless the result is exact.
         time_is_lower_bound: As for an ``Outcome``, in any setting.
         untouched_accuracy: The ``accuracy`` of the models before the request.
+        one_gradient: The ``cost`` of one gradient; counts are rounded to that.
     """
 
     protocol: UnlearningProtocol
@@ -92,6 +93,7 @@ class TuningTrial:
     left: float = math.nan
     time_is_lower_bound: bool = False
     untouched_accuracy: float = math.nan
+    one_gradient: float = field(default=0.0, repr=False)
 
     @property
     def claim(self) -> str:
@@ -107,6 +109,11 @@ class TuningTrial:
         """Return the largest fraction that it uses of a limit, or else ``cost``."""
         limits = cost_limits(max_cost)
         return max((self.costs[k] / limits[k] for k in limits), default=self.cost)
+
+    def keeps(self, max_cost: MaxCost) -> bool:
+        """Return whether it is within a budget, apart from rounding."""
+        least = replace(self, cost=self.cost - self.one_gradient)
+        return least.share_of(max_cost) <= 1 + 1e-9
 
     def beats(self, other: TuningTrial) -> bool:
         """Return whether it is clearly more accurate, and forgets about as well."""
@@ -164,6 +171,7 @@ class TrialReader:
         rows = {row.world: row for row in merge_trials(list(map(self._scored, done)))}
         row, before = rows["after"], rows["before"]
         costs = (name for name in COST_COLUMNS if name in row.cells)
+        fewest = min(cost.gradient_evaluations for cost in self._retraining.values())
         return TuningTrial(
             **given,
             reason=reason,
@@ -181,6 +189,7 @@ class TrialReader:
             accuracy=_mean_of_all(row, KEPT),
             left=row.scores[_LEFT],
             untouched_accuracy=_mean_of_all(before, KEPT),
+            one_gradient=1 / (fewest or 1),
         )
 
     def _of(self, protocol: UnlearningProtocol) -> list[StoredTrial]:
@@ -231,7 +240,7 @@ class ProtocolSearch:
         """Return the comparable trials that keep a budget; ``retrain`` needs none."""
         if max_cost is None or isinstance(self.trials[0].protocol, Retrain):
             return list(self.comparable)
-        return [t for t in self.comparable if t.share_of(max_cost) <= 1 + 1e-9]
+        return [t for t in self.comparable if t.keeps(max_cost)]
 
 
 def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:

@@ -58,6 +58,7 @@ REGRESSION = PeerData.from_tensors([LINE] * 3, test=LINE)
 BACKDOOR = {"trigger": Trigger(size=2), "target": 0, "peer": 1, "fraction": 0.5}
 CLASS = ForgetRequest.class_(3)
 SETTING = {"data": DATA, "request": CLASS, "rounds": 20, "progress": False}
+ONE_GRADIENT = 1e-4  # as a fraction of retraining in this setting, at most
 RECORD = TuningRecord(seeds=(0,), data=("digits",))
 SCALE = SearchScale(
     rounds=200, batches=8000, learning_rate=0.1, strong_convexity=0.01, max_cost=0.2
@@ -96,6 +97,14 @@ def _own_registries(monkeypatch):
 
 
 @pytest.mark.long
+def test_the_rounding_of_gradients_does_not_put_a_trial_over_its_budget():
+    options = SETTING | {"protocols": [ShortTraining(rounds=11)], "max_cost": 0.55}
+    (trial,) = tune(**options, trials=1).to_frame().to_dict("records")
+    assert 0.55 < trial["cost-relative-gradients"] < 0.55 + ONE_GRADIENT
+    assert trial["eligible"]
+
+
+@pytest.mark.long
 def test_the_choice_is_the_best_trial_within_the_budget_and_resumes(tmp_path):
     options = SETTING | {"protocols": ["fine-tune", ShortTraining()], "max_cost": 0.6}
     few = tune(**options, trials=2, folder=tmp_path)
@@ -111,7 +120,7 @@ def test_the_choice_is_the_best_trial_within_the_budget_and_resumes(tmp_path):
     assert frame.query("trial == 1")["settings"].tolist() == ["", ""]
     own = frame.query("method == 'short-training'")
     assert own["cost-relative-gradients"].tolist() == pytest.approx(
-        [0.05, 1.0, 0.55, 0.8]
+        [0.05, 1.0, 0.55, 0.8], abs=ONE_GRADIENT
     )
     assert own["eligible"].tolist() == [True, False, True, False]
     for _, rows in frame.groupby("method"):
@@ -353,9 +362,9 @@ def test_a_benchmarks_figure_joins_all_variants_of_a_protocol():
     assert drawn[["method", "cost-relative-gradients", "gap"]].values.tolist() == [
         ["before", 0.0, gaps["before"]],
         ["retrain", 1.0, 0.0],
-        ["fine-tune", 0.1, gaps["fine-tune rounds=2"]],
-        ["fine-tune", 0.2, gaps["fine-tune rounds=4"]],
-        ["negation", 0.5, gaps["negation"]],
+        ["fine-tune", pytest.approx(0.1, abs=ONE_GRADIENT), gaps["fine-tune rounds=2"]],
+        ["fine-tune", pytest.approx(0.2, abs=ONE_GRADIENT), gaps["fine-tune rounds=4"]],
+        ["negation", pytest.approx(0.5, abs=ONE_GRADIENT), gaps["negation"]],
     ]
     with pytest.raises(MissingInputError, match="add 'retrain'"):
         benchmark(**SETTING, protocols="negation").plot(name="gap-cost")
