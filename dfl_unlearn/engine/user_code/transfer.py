@@ -99,7 +99,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _missing, ()
         if isinstance(held, ModuleType) and held in self._modules:
             return _own_import, (held.__name__,)
-        return super().reducer_override(held)
+        reduced = super().reducer_override(held)
+        if isinstance(held, type) and reduced is not NotImplemented and reduced[2:]:
+            # A copy of a nested class would lose the full name by which it counts.
+            members, _ = reduced[2]
+            members["__qualname__"] = held.__qualname__
+        return reduced
 
 
 def _pickled(value: object, scopes: list[_Scope]) -> bytes:

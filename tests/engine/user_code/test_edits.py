@@ -29,6 +29,14 @@ def small(): return 1
 EDITS = {
     "constant": "def f(): return «1|2»",
     "type of a constant": "def f(): return str(«1|1.0»)",
+    "class made by a function": (
+        "def make():\n class Net:\n  depth = «1|2»\n return Net\n"
+        "NET = make()()\ndef f(): return NET.depth"
+    ),
+    "nested enum": (
+        "class Outer:\n class Mode(enum.Enum):\n  A = «1|2»\n"
+        "def f(): return Outer.Mode.A.value"
+    ),
     "operator": "def f(x=3): return x «+|-» 1",
     "default": "def f(x=«1|2»): return x",
     "keyword default": "def f(*, x=«1|2»): return x",
