@@ -121,7 +121,7 @@ class _XmlValidator:
         parser.CharacterDataHandler = self._on_text
         try:
             parser.Parse(data, True)
-        except expat.ExpatError as error:
+        except (expat.ExpatError, LookupError) as error:  # such as an unknown encoding
             raise InputFileError(
                 f"{self.where}: must be well-formed XML, got an error ({error}); "
                 f"save the graph again as {self.kind}"
