@@ -199,7 +199,7 @@ def test_ten_rounds_and_ten_more_are_twenty(kernel, momentum):
     state, gradients = continue_training(half, DATA, half.state, 10)
     assert state.round == 20
     assert torch.equal(state.params, whole.state.params)
-    assert abs(gradients - half.info["sample_gradients"]) <= 1  # each is rounded
+    assert half.info["sample_gradients"] + gradients == whole.info["sample_gradients"]
 
 
 def test_no_more_rounds_are_no_work(run):
