@@ -15,7 +15,7 @@ import json
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
-from typing import Any, Literal, get_args
+from typing import Any, Literal, get_args, get_origin
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import SPLIT_BY_ID, Assumption, Source, State
@@ -858,10 +858,11 @@ def _read_fields(text: str) -> dict[str, Any]:
             f"format must be 1 to 3 with exactly its fields, got format {version!r} "
             f"and a difference in {sorted(set(record) ^ names)}"
         )
+    lists = [one.name for one in fields(Certificate) if get_origin(one.type) is tuple]
+    validate.of_type(list, folder_exposure=of_folder, **{k: record[k] for k in lists})
     record["assumptions"] = [Assumption(**given) for given in record["assumptions"]]
     for assumption in record["assumptions"]:
-        validate.of_type(str, name=assumption.name)
-    validate.of_type(list, exposure=record["exposure"], folder_exposure=of_folder)
+        validate.of_type(str, name=assumption.name, note=assumption.note)
     record["exposure"] = [
         Note(line, _FOLDER) if line in of_folder else line
         for line in record["exposure"]

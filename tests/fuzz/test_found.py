@@ -217,3 +217,17 @@ def test_a_certificate_has_no_field_of_another_kind(run, value):
     assert flag in text
     with pytest.raises(StoreCorruptError):
         Certificate.from_json(text.replace(flag, f'"order_at_edge": {value}'))
+
+
+@pytest.mark.parametrize("value", ["", {}, {"a": {"a": 0}}])
+def test_a_certificate_has_nothing_else_in_place_of_a_list_or_note(run, value):
+    text = (run / "outcomes/r0.newton-fisher/certificate.json").read_text()
+    sound = json.loads(text)
+    damages = [{key: value} for key in sound if isinstance(sound[key], list)]
+    damages.append(
+        {"assumptions": [a | {"note": [value]} for a in sound["assumptions"]]}
+    )
+    assert {"notes": value} in damages
+    for damage in damages:
+        with pytest.raises(StoreCorruptError):
+            Certificate.from_json(json.dumps(sound | damage))
