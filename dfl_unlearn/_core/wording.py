@@ -18,6 +18,11 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
+def capitalized(text: str) -> str:
+    """Return a text with a capital first letter; other letters keep their case."""
+    return text[:1].upper() + text[1:]
+
+
 def truncated(text: str, limit: int) -> str:
     """Return at most ``limit`` characters; an ellipsis ends a text that was cut."""
     return text if len(text) <= limit else f"{text[: limit - 1]}…"

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.wording import capitalized
 
 MEASURED = {
     "exact": "",
@@ -44,7 +45,7 @@ def describe_joins(joined: Mapping[int, int], labels: Sequence[str]) -> str:
         return f"{len(joined)} peers joined {when}."
     (peer,) = joined
     who = format_peer(labels, peer) if labels else f"peer {peer}"
-    return f"{who[0].upper()}{who[1:]} joined {when}."
+    return f"{capitalized(who)} joined {when}."
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ from dfl_unlearn import __version__
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
+from dfl_unlearn._core.wording import capitalized
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.results.dotted_settings import entry_at
@@ -38,7 +39,7 @@ def abbreviate_names(names: Sequence[str]) -> str:
 
 def as_sentence(words: str) -> str:
     """Capitalize the text and end it with a full stop."""
-    return f"{words[:1].upper()}{words[1:].removesuffix('.')}."
+    return f"{capitalized(words).removesuffix('.')}."
 
 
 def run_name(view: ResultsView) -> str:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import peer_numbers
+from dfl_unlearn._core.wording import capitalized
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.reporting.figure_data.curve_helpers import Series, series_rows
@@ -343,7 +344,7 @@ def trace_title(trace: InfluenceTrace, words: str, labels: Sequence[str] = ()) -
     """Return a title that flags an estimate; ``words`` has ``{}`` for its subject."""
     text = words.format(trace_subject(trace, labels))
     none = "" if trace.norms.any() else ": there is none"
-    return f"{text[0].upper()}{text[1:]}{none}{MEASURED[trace.mode]}"
+    return f"{capitalized(text)}{none}{MEASURED[trace.mode]}"
 
 
 def draw_hop_distance_curves(axes: Axes, curves: Sequence[Series], **look: Any) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
-from dfl_unlearn._core.wording import counted
+from dfl_unlearn._core.wording import capitalized, counted
 from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
 from dfl_unlearn.accounting.guarantee_statement import VACUOUS_ABOVE, GuaranteeStatement
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
@@ -305,7 +305,7 @@ def _over_variants(
 
     def general(method: str, note: Note) -> tuple[str, Note]:
         subject = subjects.get(method, method)
-        opening = _capitalized(subject) if note.startswith(method) else subject
+        opening = capitalized(subject) if note.startswith(method) else subject
         text, short = (x.replace(method, opening, 1) for x in (note, note.short))
         return subject, Note(text, note.kind, short)
 
@@ -349,12 +349,8 @@ def _with_names(note: Note, subjects: Mapping[str, str], tried: int) -> Note:
     if len(subjects) == tried > 1 or names.lower() in note.lower():
         return note
     if subjects[ordered[0]] != ordered[0]:
-        names = _capitalized(names)
+        names = capitalized(names)
     return _advising(note, f"{names}: {note.short}")
-
-
-def _capitalized(text: str) -> str:
-    return text[:1].upper() + text[1:]
 
 
 def _shortened(notes: Iterable[Note]) -> Iterator[Note]:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+from dfl_unlearn._core.wording import capitalized
 from dfl_unlearn.reporting.figure_data.curve_layers import MOST_TICKS
 from dfl_unlearn.reporting.figure_data.sweep_data import (
     SummaryLine,
@@ -74,7 +75,7 @@ def privacy_utility_chart(
     ]
     first = Chart(
         name="privacy-utility",
-        title=f"{column.title[:1].upper()}{column.title[1:]} against epsilon",
+        title=f"{capitalized(column.title)} against epsilon",
         **{key: variants[0][key] for key in ("alt", "data", "layout")},
         caption=f"Means over seeds, with one standard deviation. {FILLS}{notes}",
     )

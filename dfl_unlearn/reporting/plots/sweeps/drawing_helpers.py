@@ -18,7 +18,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.results.axis_labels import axis_value_text
-from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.comparison_rows import Column, metric_words
 from dfl_unlearn.reporting.results.influence_notes import short_mode_words
 from dfl_unlearn.reporting.scales.colours import GREY, PALE
 from dfl_unlearn.reporting.scales.ticks import COUNTS
@@ -33,7 +33,7 @@ def mode_column(mode: str) -> dict[str, str]:
 
 def format_value_axis(axes: Axes, metric: str, unit: str, mode: str = "") -> None:
     """Label the vertical axis, with a mode of influence, and give its ticks a unit."""
-    words = metric.removeprefix("cost-").replace("-", " ")
+    words = metric_words(metric)
     number_axis(axes, "y", Column.of(metric, unit).unit)
     if unit not in ("fraction", *COUNTS) and unit not in words:
         words = f"{words}, {unit}"

@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.image import AxesImage
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.wording import capitalized
 from dfl_unlearn.accounting.guarantee_statement import strongest_first
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.stream_results import CAPACITY
@@ -54,7 +55,12 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
 )
 from dfl_unlearn.reporting.results import sweep_cases
 from dfl_unlearn.reporting.results.axis_labels import chooses_protocol
-from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, REFERENCES, Column
+from dfl_unlearn.reporting.results.comparison_rows import (
+    COLUMNS,
+    REFERENCES,
+    Column,
+    metric_words,
+)
 from dfl_unlearn.reporting.results.influence_notes import (
     joined_modes,
     mixed_modes_note,
@@ -123,7 +129,7 @@ def _add_caption(
 ) -> None:
     """Say what is shown; the labels of the values get a word of each caveat."""
     world, lines = shown_lines(sweep, metric, axes)
-    name = metric.removeprefix("cost-").replace("-", " ").capitalize()
+    name = capitalized(metric_words(metric))
     over = " and ".join(map(sweep.axis_name, axes))
     mixed = mixed_modes_note(line.influence_mode for line in lines)
     missing = sum(line.missing_seeds for line in lines) * (metric == FRONT_TIME)

@@ -2,6 +2,7 @@
 
 from matplotlib.figure import Figure
 
+from dfl_unlearn._core.wording import capitalized
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.figure_data.sweep_data import UTILITY, SweepLines
 from dfl_unlearn.reporting.figure_data.sweep_metric_curves import (
@@ -18,6 +19,7 @@ from dfl_unlearn.reporting.figure_data.sweep_privacy_utility import (
 from dfl_unlearn.reporting.plots._style import TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import add_caption
 from dfl_unlearn.reporting.plots.sweeps.curve_panels import draw_curve_panels
+from dfl_unlearn.reporting.results.comparison_rows import metric_words
 from dfl_unlearn.reporting.results.sweep_filters import Where, overlay_column
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
@@ -76,7 +78,7 @@ def privacy_utility(
         usual_width=TWO_COLUMNS,
         most_panels=MOST_PANELS,
     )
-    score = panels[0].first.metric.replace("-", " ").capitalize()
+    score = capitalized(metric_words(panels[0].first.metric))
     shown = f"{score} against the {scale.name}."
     results = (own for panel in panels for own in panel.lines_by_protocol.values())
     curves = [
