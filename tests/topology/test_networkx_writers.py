@@ -112,3 +112,13 @@ def test_a_name_that_a_format_cannot_carry_has_its_line(name, line, tmp_path):
     WRITERS[name](nx.path_graph(["ann", "bob", "Ward 7"]), tmp_path / name)
     with pytest.raises((InputFileError, TopologyError), match=f"line {line}: .*Ward 7"):
         load_topology(tmp_path / name)
+
+
+@pytest.mark.parametrize("mark", ",;|")
+def test_a_separator_in_every_name_is_refused_but_a_blank_is_not(mark, tmp_path):
+    path = tmp_path / "g.edgelist"
+    path.write_text("a,1 a,5\na,5 a,6\n".replace(",", mark))
+    with pytest.raises(TopologyError, match=r"line 1: .*which no name contains"):
+        load_topology(path)
+    path.write_text("Hub,Ward 7,5\nHub,Ward 8,2\n".replace(",", mark))
+    assert set(load_topology(path).labels) == {"Hub", "Ward 7", "Ward 8"}

@@ -163,6 +163,7 @@ def _plain_edges(table: TextRows, *, strict: bool) -> EdgeArrays:
     is_wrong |= (table.cells[:, 3:] != "").any(axis=1)
     remedy = "use one separator, name the columns, or use the format's own extension"
     table.refuse(is_wrong, _NEEDED, remedy)
+    _reject_separator_in_names(table)
     links = table.edges(0, 1)
     strange = [x for x in map(str, links.names) if NOTATION.fullmatch(x)]
     remedy = "use one separator, and remove punctuation and comments around the names"
@@ -180,6 +181,19 @@ def _plain_edges(table: TextRows, *, strict: bool) -> EdgeArrays:
         )
         table.reject(0, _NEEDED, remedy)
     return _with_weights(links, table, [2] if table.cells.shape[1] > 2 else [])
+
+
+def _reject_separator_in_names(table: TextRows) -> None:
+    """Refuse lines like ``a,1 a,5`` if a split at the blanks joins them to paths."""
+    if not table.separator or table.separator == "\t" or table.cells.shape[1] != 3:
+        return
+    if not all(" " in cell for cell in table.cells[:, 1]):
+        return
+    pairs = [str(table.separator).join(row).split() for row in table.cells]
+    if all(len(pair) == 2 for pair in pairs):
+        tails = {pair[0] for pair in pairs}
+        if any(pair[1] in tails for pair in pairs):
+            table.reject(0, _NEEDED, "use one separator, which no name contains")
 
 
 def _reject_other_layouts(table: TextRows, links: EdgeArrays) -> None:
