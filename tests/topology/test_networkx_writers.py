@@ -114,11 +114,32 @@ def test_a_name_that_a_format_cannot_carry_has_its_line(name, line, tmp_path):
         load_topology(tmp_path / name)
 
 
+@pytest.mark.parametrize("hub", [0, 1])
+@pytest.mark.parametrize("shape", [nx.path_graph, nx.star_graph])
 @pytest.mark.parametrize("mark", ",;|")
-def test_a_separator_in_every_name_is_refused_but_a_blank_is_not(mark, tmp_path):
+@pytest.mark.parametrize("name", [x for x in WRITERS if x not in UNREAD])
+def test_a_separator_in_every_name_never_gives_another_graph(
+    name, mark, shape, hub, tmp_path
+):
+    for size in (2, 4):
+        graph = nx.Graph()
+        graph.add_nodes_from(sorted(shape(size), reverse=not hub))
+        graph.add_edges_from(shape(size).edges, weight=1.5)
+        graph = nx.relabel_nodes(graph, f"a{mark}{{}}".format)
+        assert is_loaded(graph, tmp_path / name) or name not in LOSSLESS
+
+
+@pytest.mark.parametrize("mark", ",;|")
+def test_a_line_with_two_readings_needs_a_header(mark, tmp_path):
     path = tmp_path / "g.edgelist"
-    path.write_text("a,1 a,5\na,5 a,6\n".replace(",", mark))
-    with pytest.raises(TopologyError, match=r"line 1: .*which no name contains"):
-        load_topology(path)
-    path.write_text("Hub,Ward 7,5\nHub,Ward 8,2\n".replace(",", mark))
-    assert set(load_topology(path).labels) == {"Hub", "Ward 7", "Ward 8"}
+
+    def labels(text):
+        path.write_text(text.replace(",", mark))
+        return set(load_topology(path).labels)
+
+    star = "Hub,7 North,5\nHub,8 North,2\n"
+    with pytest.raises(TopologyError, match=r"line 1: .*only one reading.*GraphML"):
+        labels(star)
+    assert labels("source,target,weight\n" + star) == {"Hub", "7 North", "8 North"}
+    assert labels("Hub,Ward 7,5\nHub,Ward 8,2\n") == {"Hub", "Ward 7", "Ward 8"}
+    assert labels("1 North,2 North,5\n") == {"1 North", "2 North"}

@@ -47,6 +47,7 @@ _WEIGHT = "weights?|w|value|count|strength|gewicht|poids|peso"
 NOTATION = re.compile(
     r"[-=<>~|\u2010-\u2015\u2190-\u21ff]+|.*[:,;]|[(\[][^)\]]*|\d+ ?#.*"
 )
+_GAP = re.compile(f"[ {SEPARATORS}]")
 _NEEDED = "'u v' or 'u v weight'"
 _NAME_THEM = "if all lines are edges, add the first line 'source target weight'"
 
@@ -184,16 +185,17 @@ def _plain_edges(table: TextRows, *, strict: bool) -> EdgeArrays:
 
 
 def _reject_separator_in_names(table: TextRows) -> None:
-    """Refuse lines like ``a,1 a,5`` if a split at the blanks joins them to paths."""
-    if not table.separator or table.separator == "\t" or table.cells.shape[1] != 3:
+    """Refuse lines like ``a,1 a,5``, which may be two names that end in numbers."""
+    mark, cells = table.separator, table.cells
+    if mark in (None, "\t") or cells.shape[1] != 3:
         return
-    if not all(" " in cell for cell in table.cells[:, 1]):
-        return
-    pairs = [str(table.separator).join(row).split() for row in table.cells]
-    if all(len(pair) == 2 for pair in pairs):
-        tails = {pair[0] for pair in pairs}
-        if any(pair[1] in tails for pair in pairs):
-            table.reject(0, _NEEDED, "use one separator, which no name contains")
+    gaps = (_GAP.search(u) is None and _GAP.search(v) for u, v, _ in cells)
+    if all(gaps) and any(is_number(_GAP.split(v)[0]) for v in cells[:, 1]):
+        remedy = (
+            f"save the graph as GraphML if its names contain {mark!r}, or else add the "
+            f"first line 'source{mark}target{mark}weight'"
+        )
+        table.reject(0, "an edge with only one reading", remedy)
 
 
 def _reject_other_layouts(table: TextRows, links: EdgeArrays) -> None:
