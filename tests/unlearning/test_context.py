@@ -107,11 +107,12 @@ def with_layer(layer):
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in trainers if name != "least-squares"])
 def test_training_alone_has_the_models_and_costs_of_fine_tune(name, monkeypatch):
-    # Private noise is keyed by the attempt, and so by the protocol's name.
+    # Private noise is keyed by the protocol's name, and without a seed by its code too.
     monkeypatch.setattr(
         "dfl_unlearn.unlearning.attempt_identity._keyed_settings", lambda *_: ""
     )
-    run = train(trainer=trainers.build(name), local=LocalSteps(lr_schedule="cosine"))
+    local = LocalSteps(lr_schedule="cosine")
+    run = train(trainer=trainers.build(name), local=local, seed=0)
     own, built_in = (
         unlearn(run, REQUEST, kind(rounds=10)) for kind in (JustTrain, FineTune)
     )

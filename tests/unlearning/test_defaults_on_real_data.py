@@ -127,12 +127,12 @@ def test_a_default_is_not_worse_than_retraining_in_silence(setting, protocol):
         assert sum("lost accuracy" in note for note in outcome.notes) == 1
 
 
-def test_on_a_long_ring_summed_steps_beat_retraining_but_take_longer():
+def test_on_a_long_ring_summed_steps_beat_retraining_and_the_token():
     run, retrained = trained_and_retrained("Parkinson's, MLP")
     summed = unlearn(run, PEER, FastRetrain(solver="summed"))
     token = unlearn(run, PEER, FastRetrain(solver="token"))
     best = score(run, summed.data, summed.state.params)
     for other in (retrained, token):
         assert score(run, other.data, other.state.params) < best
-    assert retrained.cost.simulated_seconds < summed.cost.simulated_seconds
-    assert summed.cost.simulated_seconds < token.cost.simulated_seconds
+    assert summed.cost.simulated_seconds <= 0.8 * retrained.cost.simulated_seconds
+    assert retrained.cost.simulated_seconds < token.cost.simulated_seconds
