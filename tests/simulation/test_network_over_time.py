@@ -153,6 +153,9 @@ def test_ridge_head_is_solved_again_when_a_peer_joins(tmp_path):
     assert torch.equal(outcome.state.params, outcome.reference.state.params)
     with pytest.raises(errors.UnsupportedRequestError, match="closed form"):
         run.train(1)
+    private = SimulationConfig(trainer=DpGossip())
+    with pytest.raises(errors.UnsupportedRequestError, match="closed form"):
+        run.replaced(config=private).train(1)
 
 
 def life(run, settle, protocol="one-shot-newton"):
