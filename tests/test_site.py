@@ -20,8 +20,8 @@ SAYS = {
     "own_graph": r"Medici.*15 peers.*30 peers",
     "own_data": r"\[100 300 200 600\].*east",
     "graph_unlearning": r"forgotten +exact.*45 rounds.*forgotten +2 samples",
-    "hospitals": r"certified, conditional.*certified: ε = 1.*id 'P-0320'; row 320 "
-    r".*r0, 1 sample: certified.*1 forgotten",
+    "hospitals": r"certified: ε = 1.*computed again.*certified: ε = 1"
+    r".*id 'P-0320'; row 320 .*r0, 1 sample: certified.*1 forgotten",
     "methods_in_a_network": r"dual-optim +\d\.\d .*deviations from the",
     "draw_and_forget": r"random-label +\d\.\d .*fine-tune +(9\d|100)\.\d ",
     "own_model": r"newton-fisher[^\n]*heuristic",
