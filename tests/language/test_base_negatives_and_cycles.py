@@ -79,7 +79,9 @@ def test_cycles_alternate_parts_of_the_steps_with_training(request_, forgotten):
     texts = [replace(x, id=name) for x, name in zip(TEXTS, ids, strict=True)]
     model = adapted()[0].on(texts)
     data = peers_of(model, [range(4), range(4, 7), range(7, 9)])
-    run = simulate("path", data, model, CONFIG)
+    # Momentum carries state over the cycles too, but Adam would amplify rounding.
+    local = LocalSteps(batch_size=None, learning_rate=0.5, momentum=0.9)
+    run = simulate("path", data, model, replace(CONFIG, local=local))
     method = Lune(steps=sgd(5), answers="base")
     protocol = AtPeer.for_network(method, cycles=3, gossip_rounds=2)
     outcome = unlearn(run, request_, protocol)
@@ -97,7 +99,7 @@ def test_cycles_alternate_parts_of_the_steps_with_training(request_, forgotten):
         peers.train(2)
     once = unlearn(run, request_, replace(protocol, cycles=1, gossip_rounds=6))
     apart = torch.dist(once.state.params, peers.models)
-    assert torch.dist(outcome.state.params, peers.models) < 0.01 * apart
+    assert torch.dist(outcome.state.params, peers.models) < 0.001 * apart
     assert outcome.cost.rounds == 6
     assert outcome.cost.sample_gradients == once.cost.sample_gradients
     extra = outcome.cost.messages - once.cost.messages
