@@ -332,6 +332,14 @@ def test_a_marker_shows_inside_another_shape_of_its_colour():
     assert [line.get_markeredgecolor() for line in lines] == ["b", "white", "b", "r"]
 
 
+@pytest.mark.parametrize("fill", ["white", "none"])
+def test_a_hollow_marker_keeps_its_outline_on_another_hollow_one(fill):
+    axes = Figure().subplots()
+    lines = [axes.plot(1, 1, style, mfc=fill)[0] for style in ("bo", "r^")]
+    reveal_hidden_lines(axes, lines)
+    assert [line.get_markeredgecolor() for line in lines] == ["b", "r"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "which"), [("recovery", "y"), ("gap-cost", "y")])
 def test_a_metric_has_one_scale_in_all_settings(study, name, which):

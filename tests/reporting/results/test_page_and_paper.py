@@ -217,6 +217,18 @@ def test_gaps_that_differ_by_rounding_errors_are_not_ranked(tmp_path):
     assert "correlation" not in dfl.plot(root, "front-against-gap").caption
 
 
+def test_markers_at_one_place_keep_the_size_that_gives_their_number_of_peers(tmp_path):
+    def rows(point, seed):
+        return [row("spectral-gap", 1.0), row("front-time", 2.0, unit="rounds")]
+
+    root = make_sweep(tmp_path / "made", {"topology.n": [4, 9, 16]}, rows, (0,))
+    figure = dfl.plot(root, "front-against-gap")
+    keys = {key.get_label(): key for key in figure.legends[0].legend_handles}
+    from_below = sorted(marked(figure.axes[0]), key=lambda line: line.get_zorder())
+    sizes = [keys[f"N = {n}"].get_markersize() for n in (16, 9, 4)]
+    assert [line.get_markersize() for line in from_below] == sizes
+
+
 def test_the_noisy_retraining_of_a_private_baseline_is_no_yardstick(tmp_path):
     def rows(point, seed):
         after = row("test-accuracy", 0.5, protocol="dp-gossip")

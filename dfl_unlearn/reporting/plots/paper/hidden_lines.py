@@ -11,6 +11,7 @@ from matplotlib.patches import PathPatch
 from dfl_unlearn.reporting.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.scales.overlap import covering_curves
 
+FIXED_SIZE = "_fixed size"  # the label of a marker whose size shows a value
 _STRIPE = 4.0  # points
 _RIM = 3.6  # points by which a marker is larger than those that hide it
 
@@ -30,6 +31,7 @@ def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
         for line in points
         if line.get_marker() not in ("None", "") and len(points[line])
         if line.get_markevery() is None or line not in joined  # or else staggered
+        if line.get_label() != FIXED_SIZE
     ]
     covering = covering_curves([points[line] for line in marked], joined=False)
     for k in reversed(range(len(marked))):
@@ -37,7 +39,8 @@ def reveal_hidden_lines(axes: Axes, lines: Sequence[Line2D]) -> None:
         marked[k].set_markersize(max([marked[k].get_markersize(), *sizes]))
         fill = marked[k].get_markerfacecolor()
         for above in (marked[index] for index in covering[k]):
-            merges = same_color(above.get_markerfacecolor(), fill)
+            colours = above.get_markerfacecolor(), above.get_markeredgecolor()
+            merges = all(same_color(colour, fill) for colour in colours)
             if merges and above.get_marker() != marked[k].get_marker():
                 above.set_markeredgecolor("white")
 

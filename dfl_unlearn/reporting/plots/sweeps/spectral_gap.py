@@ -25,6 +25,7 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     resize,
     width_and_panel_stacking,
 )
+from dfl_unlearn.reporting.plots.paper.hidden_lines import FIXED_SIZE
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_without_truncating,
     scale_length_to_font,
@@ -96,13 +97,15 @@ def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -
 
     grid = panel_grid(figure, len(panels), len(panels) // down, sharex=True)
     for axes, panel in zip(grid, panels, strict=True):
-        for point in panel.points:
+        # Smaller markers lie on top.
+        for point in sorted(panel.points, key=lambda point: -point.peers):
             x, y = point.gap, point.value
             look = mark(point.family, point.peers, point.setting)
             # Rounds and peers are never negative, and a gap is at most 1.
             up = abs(spread_ends([y.mean], y.spread or 0, "rounds") - y.mean)
             across = abs(spread_ends([x.mean], x.spread or 0, "fraction") - x.mean)
-            axes.errorbar(x.mean, y.mean, up, across, elinewidth=0.7, **look)
+            drawn = axes.errorbar(x.mean, y.mean, up, across, elinewidth=0.7, **look)
+            drawn.lines[0].set_label(FIXED_SIZE)
         if suits_log_axis([point.gap.mean for point in points]):
             axes.set_xscale("log")
         number_axis(axes, "x")
