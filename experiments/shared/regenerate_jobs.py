@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-MEASURED = r"(?!simulated_).*(seconds|cpu_s|peak_gb).*"
+MEASURED = r"(?!simulated[_-]).*(seconds|cpu_s|cpu-time|peak_gb).*"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -380,10 +380,14 @@ def test_simulated_times_are_compared_and_measured_ones_are_not(
         rows = comparison.read_table(
             regenerate.expected(job, f"{name}.csv"), job.measured
         )
-        return {column for column in rows[0] if "seconds" in column}
+        return {
+            column for column in rows[0] if "seconds" in column or "-time" in column
+        }
 
     assert times("certified_images") == {"simulated_seconds"}
     assert times("graph_forgetting") == set()
+    assert times("lm_tofu_network") == {"simulated-seconds"}
+    assert times("unlearning_benchmark_mnist") == {"simulated-time", "preparation-time"}
     assert {"seconds", "newton_seconds"} < times("gossip_algorithms")
 
 
