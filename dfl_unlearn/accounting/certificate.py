@@ -57,7 +57,7 @@ from dfl_unlearn.rng import RngTree
 __all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
 
 Status = Literal["exact", "certified", "certified_conditional", "heuristic", "pending"]
-Bound = Literal["none", "a_priori", "a_posteriori", "capped", "trajectory"]
+Bound = Literal["none", "a_priori", "a_posteriori", "capped", "trajectory", "stated"]
 Accountant = Literal["exact_gaussian", "rdp", "none"]
 
 CLAIMED: tuple[Status, ...] = ("exact", "certified", "certified_conditional")
@@ -110,6 +110,10 @@ SECRET_NOISE = Assumption(
     "its folder has that secret, until the folder is erased",
 )
 """Marks a certificate whose simulated noise does not follow a stated seed."""
+_STATED = (
+    "sensitivity: the claim of the protocol's author, which the package has not "
+    "checked; an audit can test it"
+)
 _SEEDED = (
     "observers who know the stated seed, from which they can recompute and subtract "
     "the noise (not for deployment)"
@@ -208,8 +212,9 @@ class Certificate:
             least 0.
         bound: Source of that bound: ``none``, ``a_priori`` (public constants only),
             ``a_posteriori`` (the measured residual), ``capped`` (the residual, checked
-            against a public bound) or ``trajectory`` (see
-            ``accounting.bounds.rewind_sensitivity``).
+            against a public bound), ``trajectory`` (see
+            ``accounting.bounds.rewind_sensitivity``) or ``stated`` (the claim of a
+            protocol's author).
         noise_std: Standard deviation of the noise per coordinate.
         noise_mode: ``simulated`` noise is pseudorandom, keyed by the run's secret or
             its stated seed. All of ``secure`` noise comes from the operating system, so
@@ -450,6 +455,7 @@ class Certificate:
         )
         by_id = SPLIT_BY_ID.name in names
         lines = tuple(line for line in general if not (by_id and line == _PARTITION))
+        lines = (_STATED, *lines) if self.bound == "stated" else lines
         return (_SEEDED, *lines) if self.has_seeded_noise else lines
 
     @property
@@ -539,6 +545,7 @@ class Certificate:
         head, *lines = self.summary
         std = f"standard deviation {-round_up(-self.noise_std):g}, "
         lines.append(f"  noise: {std * bool(self.noise_std)}{self.noise_source}")
+        lines += [f"  {_STATED}"] if self.bound == "stated" else []
         lines += [f"  condition: {one}" for one in self.reasons if one not in head]
         lines += [f"  {note}" for note in self.notes if note.startswith(_WEAKNESS)]
         lines.append("  to_text() lists all assumptions, notes and limits.")

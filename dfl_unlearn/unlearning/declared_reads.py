@@ -24,7 +24,7 @@ from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.privacy_spending import has_private_account
-from dfl_unlearn.unlearning.support import support_of
+from dfl_unlearn.unlearning.support import is_custom, support_of
 
 
 class WatchedRun(TrainedRun):
@@ -97,6 +97,8 @@ def without_older_state(run: TrainedRun, reads: frozenset[Source]) -> TrainedRun
 def sources_read(protocol: object, run: TrainedRun) -> frozenset[Source] | None:
     """Return the declared sources that a run has; None if none are declared."""
     reads, run = support_of(protocol).reads, visible_to(protocol, run)
+    if reads is not None and is_custom(protocol):  # nothing hides ``run.state``
+        reads |= {"models"}
     if reads is not None and run.record is None:
         reads -= {"training record"}
     if reads is not None and not holds_unreleased_state(run.state, run.personal):

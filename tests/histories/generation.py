@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 import torch
+from histories.own_protocols import MISTAKES
 from torch import nn
 
 import dfl_unlearn as dfl
@@ -16,7 +17,8 @@ FEATURES = ["age", "dose"]
 PUBLIC = {"age": (50.0, 10.0), "dose": (2.0, 1.0)}
 TABLES = {
     "table": {},
-    "table by id": {"split": "by_id"},
+    "stratified table": {"split": "stratified"},
+    "table without sites": {"peer": None, "peers": list(SITES)},
     "table scaled by its training set": {"statistics": "train"},
     "table with public figures": {"statistics": PUBLIC},
     "table with gaps": {"missing": "impute"},
@@ -34,8 +36,9 @@ PROTOCOLS = {
     "dp-gossip": {},
     "langevin": {"epsilon": 8.0, "most_rounds": 20},
     "one-shot-newton": {},
+    "own": {},
 }
-PRIVATE = ("retrain", "fine-tune", "noisy-fine-tune", "dp-gossip", "langevin")
+PRIVATE = ("retrain", "fine-tune", "noisy-fine-tune", "dp-gossip", "langevin", "own")
 OPEN = tuple(name for name in PROTOCOLS if name not in ("dp-gossip", "langevin"))
 CHANGES = ("join", "request", "rate", "models", "samples", "code", "rounding", "copy")
 """How two branches come to differ."""
@@ -84,6 +87,8 @@ def draw_history(seed):
                 ("join",),
                 ("branch", draw.choice(CHANGES), follows),
                 ("branch", draw.choice(CHANGES), follows),
+                ("branch", "variable", "own"),
+                ("send_samples",) if is_private else ("train",),
                 ("reference",),
                 ("save",),
                 ("reopen",),
@@ -102,6 +107,7 @@ def draw_history(seed):
     elif model == "ridge-head":
         exact = draw.choice(["retrain", "one-shot-newton"])
     after = [step() for _ in range(draw.randint(0, 2))]
+    has_owner = kind != "table without sites" or place != "held-out"
     return History(
         seed=seed,
         kind=kind,
@@ -114,12 +120,19 @@ def draw_history(seed):
         steps=(
             ("start", draw.random() < 0.5),
             *before,
-            ("forget_the_row", exact, draw.random() < 0.25),
+            ("certify_the_row", draw.choice(MISTAKES)),
+            ("forget_the_row", exact, draw.random() < 0.25 and has_owner),
             *after,
             ("save",),
             ("erase",),
         ),
     )
+
+
+def is_mistake(step):
+    """Return whether the package ought to refuse a step."""
+    is_wrong = step[0] == "certify_the_row" and step[1] != "none"
+    return is_wrong or step[0] == "send_samples"
 
 
 class Module(nn.Module):
@@ -181,13 +194,14 @@ def peer_data(history, table):
     """Return the first peers' data; a file is written to the working directory."""
     table = table.assign(site=np.repeat(list(SITES), list(SITES.values())))
     if history.kind in TABLES:
-        source = table
+        options = {"peer": "site", "id": "id"} | TABLES[history.kind]
+        source = table if options["peer"] else table.drop(columns="site")
         if history.is_file:
-            table.to_csv(source := "patients.csv", index=False)
-        options = TABLES[history.kind]
+            source.to_csv("patients.csv", index=False)
+            source = "patients.csv"
         if history.kind != "regression":
             options = options | {"classes": [0, 1]}
-        return dfl.PeerData.from_table(source, "label", peer="site", id="id", **options)
+        return dfl.PeerData.from_table(source, "label", **options)
     own = {site: table[table["site"] == site] for site in SITES}
     ids = {site: [*part["id"]] for site, part in own.items()}
     return dfl.PeerData.from_tensors(

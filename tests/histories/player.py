@@ -4,11 +4,13 @@ A step that the package refuses is skipped, so any step may follow any other.
 """
 
 import math
+import pickle
 import re
 import shutil
 from collections import defaultdict
 from contextlib import chdir, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
@@ -26,6 +28,7 @@ from histories.generation import (
     rows,
     tensors,
 )
+from histories.own_protocols import VARIABLES, ClipAndNoise, FixedRelease, SendsSamples
 from safetensors import safe_open
 
 import dfl_unlearn as dfl
@@ -47,6 +50,7 @@ class Player:
         refused: The error of each step that was refused, by its number.
         values: For each secret key, the models that it led to, and by which steps.
         public: After each step of a private run, what others can read.
+        certified: The certified models of a protocol whose release is held fixed.
         is_exact: Whether the row was forgotten exactly, without a condition.
         erased: The files and the export after the last step.
     """
@@ -54,7 +58,7 @@ class Player:
     def __init__(self, history, is_other_world):
         self.history, self.is_other_world = history, is_other_world
         self.refused, self.values, self.public = {}, defaultdict(dict), []
-        self.is_exact, self.erased = False, {}
+        self.certified, self.is_exact, self.erased = None, False, {}
         self.run, self.step, self.joined, self.asked = None, None, 0, 0
 
     def play(self, place):
@@ -72,6 +76,7 @@ class Player:
                         self.refused[number] = error
                 self.note_what_is_public()
             self.erased = files(lambda file: True) | {"export": exported(self.run)}
+            self.erased["module"] = saved_table(self.run)
         shutil.rmtree(place)
         return self
 
@@ -112,13 +117,19 @@ class Player:
     def trial(self, protocol):
         self.served(self.run, self.other("sample"), protocol)
 
+    def send_samples(self):
+        outcome = dfl.unlearn(self.run, self.other("sample"), SendsSamples())
+        if math.isfinite(outcome.privacy.epsilon):
+            self.public.append({"models": state_digest(outcome.state).encode()})
+
+    def certify_the_row(self, mistake):
+        outcome = dfl.unlearn(self.run, self.the_row(False), FixedRelease(mistake))
+        claim = outcome.certificate
+        if claim is not None and claim.status == "certified":
+            self.certified = state_digest(outcome.state)
+
     def forget_the_row(self, protocol, with_its_peer):
-        request = dfl.ForgetRequest.records([self.name])
-        peer = "new0" if self.history.place == "joined" else "north"
-        if with_its_peer:
-            request = dfl.ForgetRequest.whole_peer(peer)
-        elif self.history.kind == "tensors":
-            request = dfl.ForgetRequest.samples(peer, [int(self.name[1:])])
+        request = self.the_row(with_its_peer)
         outcome = self.served(self.run, request, protocol)
         self.run, self.is_exact = applied(outcome), str(outcome.guarantee) == "exact"
 
@@ -128,7 +139,9 @@ class Player:
             run = self.diverged(change, variant)
             if follows == "train":
                 self.released(lambda run=run: run.train(1))
-            else:
+                continue
+            radius = 0.5 if variant and change == "variable" else 1.0
+            with mock.patch.dict(VARIABLES, radius=radius):
                 self.served(run, self.other("sample", skip=2), follows)
 
     def reference(self):
@@ -168,11 +181,19 @@ class Player:
             return "N5"
         if self.history.kind not in TABLES:
             return "P5"
-        north = {f"P{k}" for k in range(SITES["north"])}
-        trained = {str(name) for name in data.ids}
-        return max(
-            north - trained if self.history.place == "held-out" else north & trained
-        )
+        trained = [str(name) for name in data.ids]
+        if self.history.place != "held-out":
+            return max(trained[data.rows(data.roster.index("north"))])
+        return max({f"P{k}" for k in range(SITES["north"])}.difference(trained))
+
+    def the_row(self, with_its_peer):
+        """Return a request for the row."""
+        peer = "new0" if self.history.place == "joined" else "north"
+        if with_its_peer:
+            return dfl.ForgetRequest.whole_peer(peer)
+        if self.history.kind == "tensors":
+            return dfl.ForgetRequest.samples(peer, [int(self.name[1:])])
+        return dfl.ForgetRequest.records([self.name])
 
     def model(self, gain=1.0):
         if self.history.model == "ridge-head":
@@ -202,7 +223,8 @@ class Player:
         return dfl.ForgetRequest.samples("east", [self.asked + skip])
 
     def served(self, run, request, name):
-        protocol = unlearners.build(name, **PROTOCOLS[name])
+        build = ClipAndNoise if name == "own" else partial(unlearners.build, name)
+        protocol = build(**PROTOCOLS[name])
         return self.released(
             lambda: dfl.unlearn(run, request, protocol, folder=run.folder)
         )
@@ -230,6 +252,8 @@ class Player:
             return run if change == "code" else self.with_newcomer(run, 8, variant)
         run = self.run.replaced(folder=None, ledger=self.run.ledger.fork())
         config, store = run.config, run.data.store
+        if change == "variable":
+            return run
         if change in ("join", "copy"):
             return self.with_newcomer(run, 8, variant)
         if change == "request":
@@ -274,7 +298,7 @@ class Player:
                 found["export"] = repr(sorted((file.metadata() or {}).items())).encode()
             if self.history.place == "held-out":  # no model may depend on that row
                 found["exported models"] = export
-        self.public.append(found)
+        self.public.append(found | {"module": saved_table(run)})
 
 
 def applied(outcome):
@@ -287,6 +311,16 @@ def exported(run):
     """Return the bytes of a run's export, or None if it is refused."""
     with suppress(RefusedError):
         return run.export(EXPORT).read_bytes()
+    return None
+
+
+def saved_table(run):
+    """Return the table of a saved module, or None if it has none or is refused."""
+    with suppress(RefusedError):
+        if run.data.preprocessing is not None:
+            saved = pickle.dumps(run.module("east", preprocess=True))
+            table = pickle.loads(saved).table
+            return repr((table.statistics, table.inputs)).encode()
     return None
 
 

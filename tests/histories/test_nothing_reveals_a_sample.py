@@ -8,8 +8,10 @@ import os
 from functools import cache
 
 import pytest
-from histories.generation import draw_history
+from histories.generation import draw_history, is_mistake
 from histories.player import Player
+
+from dfl_unlearn.errors import SensitivityUnprovenError
 
 QUICK = range(24)
 ALL = range(2000)
@@ -66,7 +68,34 @@ def shared_keys(one, other):
     return sorted({str([*steps.values()]) for steps in uses if len(steps) > 1})
 
 
-PROPERTIES = (traces_after_erasure, readable_differences, shared_keys)
+def certified_differences(one, other):
+    if one.certified is None or other.certified is None:
+        return [] if was_refused_a_certificate(one) else None
+    return [] if one.certified == other.certified else ["the certified models differ"]
+
+
+def was_refused_a_certificate(player):
+    errors = player.refused.values()
+    return any(isinstance(error, SensitivityUnprovenError) for error in errors)
+
+
+def refusals_of_right_protocols(one, other):
+    return [
+        f"{player.history.steps[number]}: {error}"
+        for player in (one, other)
+        for number, error in player.refused.items()
+        if isinstance(error, SensitivityUnprovenError)
+        and {"own", "none"}.intersection(player.history.steps[number])
+    ]
+
+
+PROPERTIES = (
+    traces_after_erasure,
+    readable_differences,
+    shared_keys,
+    certified_differences,
+    refusals_of_right_protocols,
+)
 """Each returns its violations, or None if it does not apply to a history."""
 
 
@@ -79,8 +108,13 @@ def test_no_history_has(violations, worlds):
 
 def test_few_steps_are_refused(worlds):
     players = [worlds(seed)[0] for seed in QUICK]
-    steps = sum(len(player.history.steps) for player in players)
-    assert sum(len(player.refused) for player in players) < 0.15 * steps
+    is_refused = [
+        number in player.refused
+        for player in players
+        for number, step in enumerate(player.history.steps)
+        if not is_mistake(step)
+    ]
+    assert sum(is_refused) < 0.15 * len(is_refused)
 
 
 @pytest.mark.slow
