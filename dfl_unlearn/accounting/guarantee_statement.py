@@ -26,6 +26,8 @@ SCOPE_LIMITS = {
 VACUOUS_ABOVE = 50
 """Above this epsilon, an event of probability e^-50 < 10^-21 may become certain."""
 SOME_PARAMETERS = "part of the model"
+PER_REQUEST, WHOLE_STREAM = "per request", "for the whole stream"
+"""The spans of a stream's epsilon: each request on its own, or all together."""
 _CONDITIONAL = "certified_conditional"
 
 
@@ -131,16 +133,30 @@ class GuaranteeStatement:
             return f"{self.status}, guarantee ended" if self.has_ended else self.status
         words = "exact" if self.is_exact else "certified"
         if self.limits:
-            words += f" for {' and '.join(self.limits)}"
+            # A result has one scope, so several are those of different results.
+            scopes = " or ".join(x for x in self.limits if x != SOME_PARAMETERS)
+            part = SOME_PARAMETERS * (SOME_PARAMETERS in self.limits)
+            words += f" for {' and '.join(filter(None, (scopes, part)))}"
         if self.status == _CONDITIONAL:
             words += ", conditional"
         return words
 
-    def with_epsilon(self, epsilon: float | None) -> str:
-        """Return the words, followed by an epsilon if that says more than they do."""
+    def with_epsilon(
+        self,
+        epsilon: float | None,
+        delta: float | None = None,
+        *,
+        span: str = "",
+    ) -> str:
+        """Return the words, followed by an epsilon if that says more than they do.
+
+        A stream's epsilon has a ``span``: ``PER_REQUEST`` or ``WHOLE_STREAM``.
+        """
         if epsilon is None or self.is_exact or not self.has_epsilon:
             return str(self)
-        return f"{self}, ε = {round_up(epsilon):g}"
+        words = f"{self}, ε = {round_up(epsilon):g}"
+        words += f", δ = {delta:g}" if delta else ""
+        return f"{words} {span}".rstrip()
 
 
 NO_REQUEST = GuaranteeStatement()

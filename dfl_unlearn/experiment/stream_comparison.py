@@ -60,7 +60,8 @@ class StreamComparison(ExportableTable):
     A step is scored directly after its request, on the trained run's test set. Its
     forget set consists of everything that the stream has forgotten so far. Its costs
     are those of all requests so far, without the rounds between them, and its guarantee
-    is the weakest of theirs, as these stand then. The table shows the last step. A
+    is the weakest of theirs, as these stand then. Its ε and δ are the largest of one
+    request, and do not bound the requests together. The table shows the last step. A
     protocol that refused a request has no scores there, and its costs up to the refusal
     are marked as lower bounds.
 

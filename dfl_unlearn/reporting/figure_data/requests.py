@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from dfl_unlearn._core.grouping import grouped
-from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST, GuaranteeStatement
 from dfl_unlearn.evaluation.stream_results import FELL_BEHIND
 from dfl_unlearn.evaluation.training_scores import EPSILON
 from dfl_unlearn.reporting.figure_data.spent_epsilon import SpentEpsilon
@@ -40,6 +40,12 @@ class RequestCurve:
     rows: Sequence[Row]
     refused: Sequence[int] = ()
     behind: Sequence[int] = ()
+
+    @property
+    def claim(self) -> GuaranteeStatement:
+        """The weakest guarantee, also of the runs that ended before the last step."""
+        claims = [row.statement for row in self.rows]
+        return GuaranteeStatement.weakest(claims or [NO_REQUEST])
 
 
 def stream_curves(trials: Sequence[Trial]) -> list[RequestCurve]:

@@ -66,9 +66,9 @@ def stream_page(
     body = h.join(
         h.tag("header", h.tag("h1", title), setup, lead, result_table(printed, [rows])),
         steps_section([("", rows)]),
-        guarantees_of_rows(rows),
+        guarantees_of_rows([("", rows)]),
         requests_section([requests], "ol"),
-        limitations_of(x.certificate for row in rows for x in row.attempts),
+        limitations_of(c for row in rows for x in row.attempts for c in x.certificates),
         footer(),
         between="\n",
     )
@@ -155,7 +155,7 @@ def _trace(
     curve: RequestCurve, column: Column, styles: Mapping[str, MethodStyle]
 ) -> Trace:
     cells = [row.cells.get(column.metric, NO_VALUE) for row in curve.rows]
-    means, claim = [cell.mean for cell in cells], curve.rows[-1].statement
+    means, claim = [cell.mean for cell in cells], curve.claim
     style = styles.get(curve.method, _REFERENCE)
     colour, dash = method_colour(style), "solid" if curve.method else "dash"
     return {

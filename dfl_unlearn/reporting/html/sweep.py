@@ -72,14 +72,14 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     table = BenchmarkTable.of(view)
     figures = [chart(one) for one in (privacy, explorer_chart(sweep)) if one]
     observers = different_observers_warning(sweep)
-    issued = (x.certificate for own in view.attempts.values() for x in own)
+    issued = (c for x in view.trials if x.attempt for c in x.attempt.certificates)
     body = h.join(
         _header(sweep, table),
         h.tag("p", observers, class_="soft small") if observers else Html(),
         h.section("Figures", *figures) if figures else Html(),
         steps_section(_named_rows(table)),
         recovery_section(recovery_of_sweep(table)),
-        guarantees_of_rows([row for block in table.blocks for row in block.rows]),
+        guarantees_of_rows(_named_rows(table)),
         _requests_section(view.cases),
         _configuration_section(view),
         cases_section(sweep, folder),

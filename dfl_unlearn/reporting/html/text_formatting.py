@@ -6,9 +6,7 @@ from pathlib import Path
 from dfl_unlearn import __version__
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._core.wording import capitalized
-from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
 from dfl_unlearn.reporting.results.dotted_settings import entry_at
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -21,13 +19,6 @@ _MOST_NAMES = 16
 def guarantee_badge(claim: GuaranteeStatement) -> Html:
     """Return the badge of a guarantee; heuristic never looks certified."""
     return h.tag("span", str(claim), class_=f"badge {claim.look}")
-
-
-def format_epsilon_delta(certificate: Certificate) -> str:
-    """Format epsilon and delta, never rounded down; "" without a guarantee."""
-    if certificate.epsilon is None or certificate.delta is None:
-        return ""
-    return f"ε = {round_up(certificate.epsilon):g}, δ = {round_up(certificate.delta):g}"
 
 
 def abbreviate_names(names: Sequence[str]) -> str:

@@ -10,7 +10,6 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.training_scores import EPSILON
 from dfl_unlearn.reporting.figure_data.requests import (
@@ -245,8 +244,7 @@ def _draw_metric(
 def _look(curve: RequestCurve, styles: Mapping[str, MethodStyle]) -> dict[str, Any]:
     if not curve.method:
         return _REFERENCE | {"marker": "_" if len(curve.rows) == 1 else "", "zorder": 4}
-    claim = curve.rows[-1].statement if curve.rows else NO_REQUEST
-    look = method_marker(styles[curve.method], claim, 3.6) | {"linewidth": 1.2}
+    look = method_marker(styles[curve.method], curve.claim, 3.6) | {"linewidth": 1.2}
     return look if curve.rows else look | {"markerfacecolor": "none"}
 
 
@@ -285,7 +283,7 @@ def _keys(
         keys.append(Line2D([], [], label=f"fell behind{whose}", color=INK, **_BEHIND))
     if any(curve.refused for curve in curves):
         keys.append(Line2D([], [], label=f"refused{whose}", color=INK, **_REFUSED))
-    keys += guarantee_keys(curve.rows[-1].statement for curve in drawn)
+    keys += guarantee_keys(curve.claim for curve in drawn)
     return keys + ([spread_key(seeds, band=True)] if whose and seeds else [])
 
 

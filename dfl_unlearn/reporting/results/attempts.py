@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
@@ -52,7 +52,8 @@ class CaseAttempt:
     the notes in the outcome's ``info``. The other fields are as in ``Outcome``; a
     stored attempt has no ``refutation`` until it is judged by its metrics.
     The attempt of a stream has the guarantee that is ``standing`` for all its requests,
-    and the ``budget_left``.
+    the ``served`` certificate of each (None if it is not stored), and the
+    ``budget_left``. Its ``certificate`` is the one with the largest epsilon.
     """
 
     name: str
@@ -76,6 +77,7 @@ class CaseAttempt:
     remarks: tuple[Note, ...] = ()
     refutation: str = ""
     standing: GuaranteeStatement | None = None
+    served: tuple[Certificate | None, ...] = ()
     budget_left: float = math.inf
 
     @classmethod
@@ -125,12 +127,25 @@ class CaseAttempt:
         return self.statement.status
 
     @property
+    def by_request(self) -> dict[int | str, Certificate | None]:
+        """The certificate of each request, by its number in a stream or its id."""
+        return dict(enumerate(self.served, 1)) or {self.request: self.certificate}
+
+    @property
+    def certificates(self) -> list[Certificate]:
+        """The certificates of all its requests."""
+        return list(filter(None, self.served or [self.certificate]))
+
+    @property
     def epsilon(self) -> float | None:
-        """The certificate's guaranteed epsilon, or else its nominal one."""
-        known = self.certificate
-        if known is None or self.refutation:
-            return None
-        return known.nominal_epsilon if known.epsilon is None else known.epsilon
+        """The largest guaranteed or nominal epsilon of its certificates."""
+        stated = (x for c in self.certificates for x in (c.epsilon, c.nominal_epsilon))
+        return None if self.refutation else largest(stated)
+
+
+def largest(bounds: Iterable[float | None]) -> float | None:
+    """Return the largest of the bounds that are known, or None."""
+    return max((bound for bound in bounds if bound is not None), default=None)
 
 
 def read_attempts(case: Case) -> tuple[CaseAttempt, ...]:

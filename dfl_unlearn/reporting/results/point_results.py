@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.reporting.results.attempts import largest
 from dfl_unlearn.reporting.results.benchmark_trials import StoredTrial
 from dfl_unlearn.reporting.results.cell import LARGEST, NO_VALUE, Cell
-from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, largest
+from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.influence_notes import is_mixed, joined_modes
 from dfl_unlearn.reporting.results.merged_trials import merge_trials

@@ -12,6 +12,7 @@ import numpy as np
 
 from dfl_unlearn._core.grouping import grouped
 from dfl_unlearn._core.notes import Note
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.guarantee_statement import NO_REQUEST
 from dfl_unlearn.evaluation.metrics import info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
@@ -105,12 +106,24 @@ def _at_end(stream: Stream, count: int) -> dict[str, float]:
 
 def _steps(results: StreamResults, stream: Stream, blank: Trial) -> Iterator[Trial]:
     retrained = results.reference.steps if results.reference else ()
+    certificates: list[Certificate | None] = []
+    positions: dict[str, int] = {}
     for k, step in enumerate(stream.steps):
+        positions[step.request_id] = k
+        certificates.append(None)
+        if step.certificate is None:  # one of the requests so far has none
+            certificates = [None] * (k + 1)
+        else:  # it may be that of an earlier request
+            at = positions.get(step.certificate.request_id, k)
+            certificates[at] = step.certificate
+        served = tuple(certificates)
+        issued = filter(None, served)
         attempt = CaseAttempt(
             name=stream.name,
             label=stream.label,
             request=step.request_id,
-            certificate=step.certificate,
+            certificate=max(issued, key=lambda x: x.epsilon or 0.0, default=None),
+            served=served,
             standing=step.guarantee,
             retained_epsilon=step.retained_epsilon,
             epsilon_before=results.epsilon_before,

@@ -80,7 +80,7 @@ def select_notes(settings: Mapping[str, Sequence[Row]]) -> tuple[Note, ...]:
     tried = {row.method for row in rows if row.world == "after" and row.runs}
     named = (_with_names(*each, len(tried)) for each in subjects_by_note.items())
     ranks = {kind: rank for rank, kind in enumerate(_URGENT)}
-    notes = [*_notes_on_metrics(rows), *named, *_notes_on_delta(rows)]
+    notes = [*_notes_on_metrics(rows), *named, *_notes_on_delta(settings)]
     notes.sort(key=lambda note: ranks.get(note.kind, len(ranks)))
     return tuple(_shortened(notes))
 
@@ -130,15 +130,16 @@ def _notes_on_metrics(rows: Sequence[Row]) -> Iterator[Note]:
             yield Note(VACUOUS_TRAINING, "vacuous")
 
 
-def _notes_on_delta(rows: Sequence[Row]) -> Iterator[Note]:
-    """Yield the δ of the certificates, unless the default is the table's only δ."""
+def _notes_on_delta(settings: Mapping[str, Sequence[Row]]) -> Iterator[Note]:
+    """Yield the δ of each row's ε, unless the default is the table's only δ."""
+    rows = [(title, row) for title, own in settings.items() for row in own]
+    is_private = any(x.epsilon_before is not None for _, r in rows for x in r.attempts)
+    deltas = grouped((r.method, (title, r.delta)) for title, r in rows if r.delta)
     methods: dict[float, dict[str, None]] = {}
-    is_private = False
-    for row in (row for row in rows if row.world == "after"):
-        for attempt in row.attempts:
-            is_private |= attempt.epsilon_before is not None
-            if attempt.certificate and attempt.certificate.delta:
-                methods.setdefault(attempt.certificate.delta, {})[row.method] = None
+    for method, places in deltas.items():
+        varies = len({delta for _, delta in places}) > 1
+        for title, delta in places:
+            methods.setdefault(delta, {})[method + f" ({title})" * varies] = None
     if not methods or ({*methods} == {PrivacyBudget.delta_max} and not is_private):
         return
     parts = []
@@ -221,9 +222,16 @@ def _notes_of_trial(trial: Trial) -> Iterator[Note]:
             "simulated time.",
             PREPARATION,
         )
-    if attempt.certificate and attempt.claim == "certified_conditional":
-        yield from _condition_notes(attempt.certificate)
-    if attempt.certificate and attempt.certificate.is_vacuous:
+    if attempt.claim == "certified_conditional":
+        by_request = attempt.by_request.items()
+        yield from _first_of_each_kind(
+            {
+                f"request {k}": [*_condition_notes(x)] if x else []
+                for k, x in by_request
+            },
+            "requests",
+        )
+    if any(certificate.is_vacuous for certificate in attempt.certificates):
         yield Note(f"The guarantee of {method} is {VACUOUS}.", "vacuous")
 
 
@@ -260,18 +268,28 @@ def _dependence_notes(tried: Sequence[Row]) -> Iterator[Note]:
 
 def _over_runs(notes: Mapping[tuple[int, str], Sequence[Note]]) -> list[Note]:
     """Return the first note of each kind, given those of each seed and request."""
-    by_kind: dict[str, dict[tuple[int, str], Note]] = {}
-    for run, own in notes.items():
+    several = len({seed for seed, _ in notes}) < len(notes)
+    return _first_of_each_kind(
+        {
+            f"seed {seed}" + f" and request {request}" * several: own
+            for (seed, request), own in notes.items()
+        },
+        "runs",
+    )
+
+
+def _first_of_each_kind(notes: Mapping[str, Sequence[Note]], places: str) -> list[Note]:
+    """Return the first note of each kind, which names its place unless all have it."""
+    by_kind: dict[str, dict[str, Note]] = {}
+    for place, own in notes.items():
         for note in own:
-            by_kind.setdefault(note.kind or note, {}).setdefault(run, note)
+            by_kind.setdefault(note.kind or note, {}).setdefault(place, note)
     merged = []
-    for by_run in by_kind.values():
-        (seed, _), note = next(iter(by_run.items()))
-        if not _holds_for_all(list(by_run.values()), len(notes)):
-            share = f"{len(by_run)} of {len(notes)} runs"
-            note = _extended(
-                note, f"This holds for seed {seed}; {share} have such a note."
-            )
+    for by_place in by_kind.values():
+        place, note = next(iter(by_place.items()))
+        if not _holds_for_all(list(by_place.values()), len(notes)):
+            share = f"{len(by_place)} of {len(notes)} {places}"
+            note = _extended(note, f"This holds for {place}; {share} have such a note.")
         merged.append(note)
     return merged
 

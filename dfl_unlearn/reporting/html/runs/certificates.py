@@ -1,7 +1,7 @@
 """Report sections on certificates and their assumptions, audits, and limitations."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
 from textwrap import shorten
@@ -13,7 +13,6 @@ from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import (
-    CLAIMED,
     SEES,
     VACUOUS,
     Assumption,
@@ -21,7 +20,11 @@ from dfl_unlearn.accounting.certificate import (
     certificate_limitations,
 )
 from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
-from dfl_unlearn.accounting.guarantee_statement import GuaranteeStatement
+from dfl_unlearn.accounting.guarantee_statement import (
+    NO_CLAIM,
+    PER_REQUEST,
+    GuaranteeStatement,
+)
 from dfl_unlearn.accounting.ledger.account_names import peers_in
 from dfl_unlearn.accounting.ledger.composition import (
     UNPROVEN,
@@ -36,6 +39,8 @@ from dfl_unlearn.engine.messages.pre_request_exposure import (
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.html import glossary
 from dfl_unlearn.reporting.html import text_formatting as wording
+from dfl_unlearn.reporting.html.runs.certificate_cases import CertificateCases
+from dfl_unlearn.reporting.results.attempts import largest
 from dfl_unlearn.reporting.results.comparison_rows import Row
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_notes import TABLE_NOTES
@@ -46,7 +51,9 @@ from dfl_unlearn.unlearning.contracts import Outcome
 
 _MOST_OPEN_PEERS = 20
 _MOST_BLOCKS = 30
-_WEAKER_IN_STREAM = "Another request has a weaker guarantee than this certificate."
+_MOST_VALUES = 6  # of one field, over all cases
+_MOST_LINES = 60
+_WEAKER_IN_STREAM = "A request now has a weaker guarantee than the certificates below."
 _LINE = 90  # characters of a reason in a collapsed certificate
 _LEDGER_COLUMNS = (
     *("owner", "request", "observers", "messages before the request"),
@@ -105,8 +112,8 @@ def guarantees_section(view: ResultsView) -> Html:
         h.collapsible(
             f"Applied request {claim.request_id}, by {claim.method}: {claim.statement}",
             h.join(
-                h.tag("p", _guarantee_line(claim, claim.statement)),
-                *_certificate_details(claim),
+                h.tag("p", _guarantee_line(_alone(claim), claim.statement)),
+                *_certificate_details(_alone(claim), claim.statement),
             ),
         )
         for claim in applied
@@ -115,30 +122,54 @@ def guarantees_section(view: ResultsView) -> Html:
     return h.section("Guarantees", words, *prior, certificate_blocks(view))
 
 
-def guarantees_of_rows(rows: Sequence[Row]) -> Html:
-    """Return the section of a stream or a sweep, with a block per row's guarantee."""
-    alike = grouped(
-        ((row.name, row.guarantee, row.combined.scopes), attempt)
-        for row in rows
-        for attempt in row.attempts
-    )
-    blocks = []
-    for (name, _, _), attempts in islice(alike.items(), _MOST_BLOCKS):
-        weakest = min(attempts, key=lambda x: (x.statement.strength, -(x.epsilon or 0)))
-        claim, certificate = weakest.statement, weakest.certificate
-        remark = weakest.refutation
-        if not remark and certificate and certificate.statement.status != claim.status:
-            remark = _WEAKER_IN_STREAM
-        blocks.append(_claim_block(name, certificate, claim, remark))
+def guarantees_of_rows(settings: Sequence[tuple[str, Sequence[Row]]]) -> Html:
+    """Return the section of a stream or a sweep, given each setting's name and rows."""
+    rows = [(name, row) for name, own in settings for row in own if row.attempts]
+    alike = grouped(((row.name, row.guarantee), (name, row)) for name, row in rows)
+    blocks = [
+        _block_of_rows(own, [each for each in rows if each[1].name == name])
+        for (name, _), own in islice(alike.items(), _MOST_BLOCKS)
+    ]
     words = (
-        "Each block has the weakest certificate, or that with the largest ε, of all "
-        "requests, seeds and settings in which a protocol has this guarantee."
+        "A block combines all requests, seeds and settings in which a protocol has "
+        "this guarantee, and gives their largest ε and δ. What concerns only some of "
+        "them names these in brackets."
     )
+    if any(row.combined.span == PER_REQUEST and row.epsilon for _, row in rows):
+        words += " An ε per request does not bound a stream's requests together."
     if len(alike) > len(blocks):
         words += f" {len(alike) - len(blocks):,} more are only in the table."
-    if any(row.combined.certificate_epsilon for row in rows):
+    if any(row.combined.certificate_epsilon for _, row in rows):
         words = f"{glossary.PRIVACY} {words}"
     return h.section("Guarantees", h.tag("p", words), *blocks) if blocks else Html()
+
+
+def _block_of_rows(
+    rows: Sequence[tuple[str, Row]], of_protocol: Sequence[tuple[str, Row]]
+) -> Html:
+    """Return the block of those rows of a protocol that have one guarantee."""
+    cases, first = CertificateCases.of_rows(rows), rows[0][1]
+    claim = GuaranteeStatement.weakest(row.statement for _, row in rows)
+    refuted = [
+        (trial.attempt.refutation, (name, replace(row, trials=(trial,))))
+        for name, row in rows
+        for trial in row.trials
+        if trial.attempt and trial.attempt.refutation
+    ]
+    issued = GuaranteeStatement.weakest(x.statement for x in cases.certificates)
+    remark = ""
+    if refuted:
+        reason, row = refuted[0]
+        remark = cases.named(reason, CertificateCases.of_rows([row]).places)
+    elif claim.status not in (issued.status, NO_CLAIM):
+        remark = _WEAKER_IN_STREAM
+    where = CertificateCases.of_rows(of_protocol).names(cases.places)
+    label = first.name + f" [{where}]" * bool(where)
+    return _claim_block(label, cases, claim, remark)
+
+
+def _alone(certificate: Certificate | None) -> CertificateCases:
+    return CertificateCases([((), certificate)])
 
 
 def peer_privacy_section(view: ResultsView) -> Html:
@@ -224,23 +255,24 @@ def _certificate_block(
         parts.append(_ledger_table(accounts))
     if notes:
         parts.append(h.bullet_list(notes))
-    return _claim_block(label, outcome.certificate, claim, outcome.refutation, *parts)
+    cases = _alone(outcome.certificate)
+    return _claim_block(label, cases, claim, outcome.refutation, *parts)
 
 
 def _claim_block(
     label: str,
-    certificate: Certificate | None,
+    cases: CertificateCases,
     claim: GuaranteeStatement,
     remark: str,
     *further: object,
 ) -> Html:
-    """Return a certificate; a ``remark`` says why the claim is weaker than it."""
+    """Return certificates as one; a ``remark`` says why the claim is weaker."""
     summary = h.join(
         h.tag("h3", label, wording.guarantee_badge(claim)),
-        h.tag("span", _guarantee_line(certificate, claim)),
-        h.tag("span", remark or _assumptions_line(certificate), class_="soft"),
+        h.tag("span", _guarantee_line(cases, claim)),
+        h.tag("span", remark or _assumptions_line(cases, claim), class_="soft"),
     )
-    details = _certificate_details(certificate) if certificate else []
+    details = _certificate_details(cases, claim)
     body = h.join(h.tag("p", remark or _MEANING[claim.status]), *details, *further)
     return h.collapsible(
         summary, body, glossary.glossary_for(body), class_=f"claim {claim.look}"
@@ -280,35 +312,49 @@ def _peer_names(accounts: Sequence[str]) -> str:
     return wording.abbreviate_names(list(names))
 
 
-def _guarantee_line(certificate: Certificate | None, claim: GuaranteeStatement) -> str:
+def _guarantee_line(cases: CertificateCases, claim: GuaranteeStatement) -> str:
     """Return one line on the guarantee and the adversary it holds against."""
     if claim.is_vacuous:
         return f"The guarantee is {VACUOUS}."
-    if certificate is None or not claim.holds:
+    certificates = cases.certificates
+    if not certificates or not claim.holds:
         return "Nothing is guaranteed."
-    whom = SEES.get(certificate.scope)
-    against = f", against {whom}" if whom else ""
-    if claim.status == "exact":
-        return f"Indistinguishable from {certificate.reference}{against}."
+    against = ", against " + "; against ".join(
+        cases.lines(lambda x: [SEES[x.scope]], len(SEES))
+    )
     it = "It" if claim.status == "certified" else "Under assumptions it"
-    if claim.is_exact:
-        return f"{it} is indistinguishable from {certificate.reference}{against}."
-    return f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
+    if not claim.is_exact:
+        return f"{it} is certified at {_largest_epsilon_delta(cases)}{against}."
+    references = {x and x.reference for _, x in cases.cases}
+    reference = references.pop() if len(references) == 1 else "each case's reference"
+    if claim.status == "exact":
+        return f"Indistinguishable from {reference}{against}."
+    return f"{it} is indistinguishable from {reference}{against}."
 
 
-def _assumptions_line(certificate: Certificate | None) -> str:
+def _largest_epsilon_delta(cases: CertificateCases) -> str:
+    """Format guaranteed or nominal values, never rounded down; "" if there are none."""
+    own = cases.certificates
+    epsilon = largest(x for c in own for x in (c.epsilon, c.nominal_epsilon))
+    delta = largest(x for c in own for x in (c.delta, c.nominal_delta))
+    if epsilon is None or delta is None:
+        return ""
+    span = cases.span if epsilon else ""
+    return f"ε = {round_up(epsilon):g}, δ = {round_up(delta):g} {span}".rstrip()
+
+
+def _assumptions_line(cases: CertificateCases, claim: GuaranteeStatement) -> str:
     """Return one line on the assumptions, or the first reason for a weaker status."""
-    if certificate is None:
+    if claim.status == NO_CLAIM:
         return "Only the measurements are available."
-    if certificate.reasons:
-        first, *others = certificate.reasons
+    weakest_first = sorted(cases.certificates, key=lambda x: x.statement.strength)
+    if reasons := dict.fromkeys(x for own in weakest_first for x in own.reasons):
+        first, *others = reasons
+        places = (at for at, own in cases.cases if own and first in own.reasons)
+        reason = cases.named(shorten(first, _LINE, placeholder=" …"), places)
         more = f" (and {len(others)} more)" if others else ""
-        return (
-            f"Reason for this status: {shorten(first, _LINE, placeholder=' …')}{more}"
-        )
-    if certificate.status not in ("exact", "certified"):
-        return _MEANING[certificate.status]
-    count = len(certificate.assumptions)
+        return f"Reason for this status: {reason}{more}"
+    count = len({x.name for own in weakest_first for x in own.assumptions})
     rests = "Its assumption is" if count == 1 else f"All {count} assumptions are"
     met = f"{rests} proven or enforced. " if count else ""
     return f"{met}Messages sent before the request cannot be recalled."
@@ -329,63 +375,95 @@ def _messages_before_request(outcome: Outcome) -> Sent | None:
     )
 
 
-def _certificate_details(certificate: Certificate) -> list[object]:
-    facts: list[tuple[str, object]] = []
-    if certificate.scope in SEES:
-        facts.append(("Against", f"{SEES[certificate.scope]} ({certificate.scope})"))
-    if certificate.epsilon is not None and certificate.delta is not None:
-        facts.append(("Privacy", wording.format_epsilon_delta(certificate)))
-    elif certificate.nominal_epsilon is not None:
-        facts.append(
-            (
-                "Nominal only",
-                f"ε = {round_up(certificate.nominal_epsilon):g}, "
-                f"δ = {certificate.nominal_delta:g}; not a guarantee",
-            )
-        )
-    reference = "Reference" if certificate.status in CLAIMED else "Nominal reference"
-    facts.append((reference, certificate.reference))
-    if certificate.noise_std:
-        kind = (
-            "a sensitivity of at most"
-            if certificate.status in CLAIMED
-            else "a nominal sensitivity of"
-        )
-        law = (
-            "Gaussian" if certificate.numerics == "idealized" else "Gaussian on a grid"
-        )
-        words = (
-            f"{law}, standard deviation {certificate.noise_std:.4g}, for {kind} "
-            f"{certificate.sensitivity:.4g}"
-        )
-        facts += [
-            ("Noise", f"{words} ({certificate.noise_mode})"),
-            ("Accountant", certificate.accountant.replace("_", " ")),
-        ]
-    if certificate.observers:
-        facts.append(("Released to", _peer_names(certificate.observer_names)))
-    if certificate.pending_peers:
-        facts.append(("Not corrected", _peer_names(certificate.pending_names)))
-    parts: list[object] = [h.description_list(facts)]
-    parts += _titled_list("Reasons for this status", certificate.reasons)
-    if certificate.assumptions:
+def _certificate_details(
+    cases: CertificateCases, claim: GuaranteeStatement
+) -> list[object]:
+    """Return the fields of certificates; all are nominal unless the claim is proven."""
+    if not cases.certificates:
+        return []
+    is_proven = claim.has_epsilon
+    privacy = _largest_epsilon_delta(cases)
+    fields: dict[str, Callable[[Certificate], object]] = {
+        "Reference" if is_proven else "Nominal reference": lambda x: x.reference,
+        "Covers": lambda x: x.covers != ("all",) and ", ".join(x.covers),
+        "Noise": lambda x: x.noise_std and _noise_words(x, is_proven=is_proven),
+        "Accountant": lambda x: x.noise_std and x.accountant.replace("_", " "),
+        "Released to": lambda x: _peer_names(x.observer_names),
+        "Not corrected": lambda x: _peer_names(x.pending_names),
+    }
+    absent = [place for place, certificate in cases.cases if certificate is None]
+    facts = {
+        "No stored certificate": absent and cases.names(absent),
+        "Against": _values(cases, lambda x: f"{SEES[x.scope]} ({x.scope})"),
+        "Privacy": is_proven and privacy,
+        "Nominal only": not is_proven and privacy and f"{privacy}; not a guarantee",
+        **{title: _values(cases, read) for title, read in fields.items()},
+    }
+    parts: list[object] = [h.description_list(x for x in facts.items() if x[1])]
+    reasons = cases.lines(lambda x: x.reasons, _MOST_LINES)
+    parts += _titled_list("Reasons for this status", reasons)
+    kinds = dict.fromkeys(_kind(a) for x in cases.certificates for a in x.assumptions)
+    if kinds:
         parts.append(
             h.table(
                 "Assumptions and constants",
                 ("name", "value", "source", "state", "note"),
-                [_assumption_cells(a) for a in certificate.assumptions],
+                [_assumption_cells(cases, kind) for kind in kinds],
             )
         )
-    parts += _titled_list("Remaining exposure", certificate.exposure)
-    return parts + _titled_list("Notes", certificate.notes)
+    exposure = cases.lines(lambda x: x.exposure, _MOST_LINES)
+    parts += _titled_list("Remaining exposure", exposure)
+    return parts + _titled_list("Notes", cases.lines(lambda x: x.notes, _MOST_LINES))
+
+
+def _noise_words(certificate: Certificate, *, is_proven: bool) -> str:
+    kind = "a sensitivity of at most" if is_proven else "a nominal sensitivity of"
+    law = "Gaussian" if certificate.numerics == "idealized" else "Gaussian on a grid"
+    return (
+        f"{law}, standard deviation {certificate.noise_std:.4g}, for {kind} "
+        f"{certificate.sensitivity:.4g} ({certificate.noise_mode})"
+    )
+
+
+def _values(cases: CertificateCases, read: Callable[[Certificate], object]) -> object:
+    """Return a field's text, or a list if the cases differ; "" if none has it."""
+    return _one_or_list(
+        cases.lines(lambda x: [str(text)] if (text := read(x)) else [], _MOST_VALUES)
+    )
+
+
+def _one_or_list(lines: Sequence[str]) -> object:
+    return h.bullet_list(lines) if len(lines) > 1 else "".join(lines)
 
 
 def _titled_list(title: str, lines: Sequence[str]) -> list[object]:
     return [h.tag("p", h.tag("strong", title)), h.bullet_list(lines)] if lines else []
 
 
-def _assumption_cells(a: Assumption) -> tuple[object, ...]:
-    value = a.value if isinstance(a.value, str) else f"{a.value:.6g}"
-    trusted = a.state == "held" and a.source in ("assumed", "estimated")
-    state, look = ("not proven", "unknown") if trusted else (a.state, a.state)
-    return a.name, value, a.source, h.tag("span", state, class_=look), a.note
+def _kind(assumption: Assumption) -> tuple[str, str, str]:
+    return assumption.name, assumption.source, assumption.state
+
+
+def _assumption_cells(
+    cases: CertificateCases, kind: tuple[str, str, str]
+) -> tuple[object, ...]:
+    """Return the row of an assumption, for the cases in which it has one state."""
+
+    def cell(read: Callable[[Assumption], str]) -> object:
+        def texts(certificate: Certificate) -> Iterable[str]:
+            own = (a for a in certificate.assumptions if _kind(a) == kind)
+            return filter(None, map(read, own))
+
+        return _one_or_list(cases.lines(texts, _MOST_VALUES))
+
+    name, source, state = kind
+    value = cell(lambda a: a.value if isinstance(a.value, str) else f"{a.value:.6g}")
+    trusted = state == "held" and source in ("assumed", "estimated")
+    words, look = ("not proven", "unknown") if trusted else (state, state)
+    return (
+        name,
+        value,
+        source,
+        h.tag("span", words, class_=look),
+        cell(lambda a: a.note),
+    )

@@ -32,8 +32,7 @@ def format_guarantee(claim: CombinedGuarantee) -> str:
     if claim.statement.is_exact:
         return words
     if claim.epsilon is not None:
-        stated = claim.statement.with_epsilon(claim.epsilon)
-        return f"{stated} ({', '.join(claim.scopes)})"
+        return f"{claim.stated()} ({' or '.join(claim.scopes)})"
     if claim.nominal is not None:
         return f"{words}: ε = {round_up(claim.nominal):g} is nominal, not a guarantee"
     return words
