@@ -95,7 +95,7 @@ def test_a_run_folders_own_file_means_what_its_run_did(tmp_path, beside, meant):
 
 
 def test_an_experiment_of_a_later_format_is_refused():
-    with pytest.raises(ConfigError, match="format must be 11, got 99; read it with"):
+    with pytest.raises(ConfigError, match="format must be 12, got 99; read it with"):
         read_experiment({"format": 99})
 
 
@@ -189,14 +189,15 @@ def test_a_run_is_opened_where_it_was_moved_to_with_its_files(
 def test_labels_of_a_run_of_version_0_1_0_mean_what_they_meant(project):
     rows = np.random.default_rng(0).normal(size=(60, 3)).astype("float32")
     np.savez("files/rows.npz", inputs=rows, labels=np.arange(60) % 3 + 1)
-    options = {"file": "files/rows.npz", "num_classes": 4}
+    options = {"file": "files/rows.npz", "num_classes": 4, "split": "stratified"}
     data = PeerData.load("arrays", peers=4, dataset_options=options)
     run = simulate(
         "ring", data, "logistic", SimulationConfig.plain(rounds=2), folder="old"
     )
     manifest = json.loads((project / "old/manifest.json").read_text())
     del manifest["data"]["about"], manifest["data"]["places"], manifest["formats"]
-    del manifest["data"]["recipe"]["dataset_options"]["num_classes"]
+    for omitted in "num_classes", "split":
+        del manifest["data"]["recipe"]["dataset_options"][omitted]
     (project / "old/manifest.json").write_text(json.dumps(manifest | {"format": 1}))
     found = load_run("old")
     assert found.digest == run.digest
@@ -288,7 +289,7 @@ def test_every_stored_file_has_the_number_of_its_format(project):
         if file.suffix == ".json":
             assert json.loads(file.read_text())["format"] >= 1
         elif file.suffix == ".toml":
-            assert "format = 11" in file.read_text().splitlines()
+            assert "format = 12" in file.read_text().splitlines()
         elif file.is_file():
             assert any(map(file.match, manifest["formats"])), file
     assert {"networkx", "scipy"} <= manifest["versions"].keys()

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import lru_cache, partial, wraps
 from hashlib import sha256
@@ -66,6 +66,8 @@ class Dataset:
             training set is the source.
         layout: How the inputs of a sample are joined if it has several, else None.
         reduced_from: The former layout of data that were reduced to one input.
+        only_by_id: Whether ``split="by_id"`` was stated, which rules out subsets and
+            partitions.
     """
 
     train: TensorBatch
@@ -90,6 +92,7 @@ class Dataset:
     layout: InputLayout | None = None
     reduced_from: InputLayout | None = None
     column_targets: bool = False
+    only_by_id: bool = field(default=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and compute the hash."""
@@ -175,7 +178,7 @@ class Dataset:
         """
         if rows is None and test_rows is None:
             return self
-        if self.source_records.split_seed is not None:
+        if self.only_by_id:
             raise InvalidArgumentError(
                 f"rows, test_rows: must be left out with split='by_id', got {rows} and "
                 f"{test_rows}; a subset is drawn by position, so shorten the table"
@@ -303,8 +306,8 @@ def is_table(name: object) -> bool:
 
 def with_split_seed(name: str, options: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """Return a dataset's options, with the partition's seed for a split by id."""
-    by_id = is_table(name) and options.get("split") == "by_id"
-    if by_id and options.get("split_seed") is None:
+    by_id = options.get("id") is not None and options.get("split") in (None, "by_id")
+    if is_table(name) and by_id and options.get("split_seed") is None:
         return {**options, "split_seed": seed}
     return dict(options)
 

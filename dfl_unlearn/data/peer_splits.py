@@ -20,6 +20,7 @@ from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.rng import RngTree
 
 _LOG = logging.getLogger(__name__)
+_WITHOUT_LABELS = ("iid", "by-size", "lists")
 
 
 def partition_dataset(
@@ -28,7 +29,8 @@ def partition_dataset(
     """Return each peer's indices into the training set, the names and the records."""
     records, names = dataset.source_records, dataset.peer_names
     if records.split_seed is not None and dataset.owner is None:
-        if partition != "iid" or options:
+        is_stated = partition != "iid" or bool(options)
+        if is_stated and dataset.only_by_id:
             raise InvalidArgumentError(
                 "partition: must be omitted with split='by_id', got "
                 f"{validate.safe_repr(partition)} with {len(options)} options; it "
@@ -37,8 +39,13 @@ def partition_dataset(
         check_limit(PEERS, peers, partition)
         assert records.ids is not None
         ids = records.ids[records.train_origin]
-        owner = peers * uniform_by_id(ids, records.split_seed, "peer")
-        return _grouped(owner.astype(np.int64), peers, names), names, records
+        draws = uniform_by_id(ids, records.split_seed, "peer")
+        owner = (peers * draws).astype(np.int64)
+        if dataset.only_by_id or (not is_stated and len(np.unique(owner)) == peers):
+            return _grouped(owner, peers, names), names, records
+        records = replace(records, split_seed=None)
+    if dataset.preprocessing is not None and partition not in _WITHOUT_LABELS:
+        records = replace(records, by_labels=True)
     is_sorted = "sorted-lists" in options.get("_rules", ())
     if partition != "lists" or is_sorted or dataset.owner is not None:
         return samples_by_peer(dataset, peers, partition, seed, options), names, records

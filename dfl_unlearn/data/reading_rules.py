@@ -32,4 +32,4 @@ Reader = Callable[[Mapping[str, Any], Mapping[str, Any]], Any]
 """Builds a ``PeerData`` again, with further options of the table and the partition."""
 
 READERS: WeakKeyDictionary[object, Reader] = WeakKeyDictionary()
-"""The reader of each ``PeerData`` from a table, in case it is given to a stored run."""
+"""The reader of each ``PeerData`` from a table or a file, for a stored run."""

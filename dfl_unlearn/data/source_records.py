@@ -46,7 +46,10 @@ class SourceRecords:
         listed: Whether the partition ``lists`` has set the order of the samples.
         ambiguous: Whether the peers' samples were selected from datasets that are not
             known to be the same, so that a position does not identify a record.
-        split_seed: The seed of a table with ``split="by_id"``; otherwise None.
+        split_seed: The seed of a table whose records were placed by their ids alone;
+            otherwise None.
+        by_labels: Whether labels decided which rows of a table or an array file are
+            held out, or which peer gets a table's rows.
         caveat: Why the user may count the rows differently, or "".
     """
 
@@ -64,6 +67,7 @@ class SourceRecords:
     ambiguous: bool = False
     caveat: str = ""
     split_seed: int | None = None
+    by_labels: bool = field(default=False, metadata={"derived": True})
 
     @classmethod
     def in_order(cls, name: str, rows: int, tests: int) -> SourceRecords:
@@ -89,6 +93,7 @@ class SourceRecords:
             test_origin=self.test_origin[test],
             test_ids=None if ids is None else ids[test],
             test_checksums=None if sums is None else sums[test],
+            split_seed=None,
             sampled=self.sampled or len(train) < len(self.train_origin),
         )
 

@@ -148,6 +148,7 @@ class Encoding:
             entry in each column; otherwise empty.
         labels_counted: As in ``PeerData``; None takes it from the source.
         split_seed: As in ``SourceRecords``.
+        by_labels: As in ``SourceRecords``; False takes it from the source.
     """
 
     peer_names: tuple[str, ...] | None
@@ -156,6 +157,7 @@ class Encoding:
     used_columns: Sequence[bool] = ()
     labels_counted: bool | None = None
     split_seed: int | None = None
+    by_labels: bool = False
 
 
 def missing_rows(source: Dataset | PeerData, layout: SourceLayout) -> Index:
@@ -200,7 +202,11 @@ def restored_candidates(
             origin, records = _restored_records(
                 source, layout, np.where(dropped, -1, rows), present, tested
             )
-            records = replace(records, split_seed=encoding.split_seed)
+            records = replace(
+                records,
+                split_seed=encoding.split_seed,
+                by_labels=encoding.by_labels or records.by_labels,
+            )
             data = _assemble(source, layout, encoding, columns, owner, dropped)
             known = _original_inputs(source.preprocessing, parts, encoding)
             if known is not None:

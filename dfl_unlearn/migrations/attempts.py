@@ -33,9 +33,14 @@ def _outcome_to_11(stored: dict[str, Any]) -> dict[str, Any]:
     return {_WRITER: 10, **stored}
 
 
+def _outcome_to_12(stored: dict[str, Any]) -> dict[str, Any]:
+    return {_WRITER: 11, **stored}
+
+
 upgraded_attempt = Steps(to={10: _attempt_to_10}, earlier=(None, 1, 2))
 upgraded_outcome = Steps(
-    to={10: _outcome_to_10, 11: _outcome_to_11}, earlier=(None, 1, 2, 3, 4)
+    to={10: _outcome_to_10, 11: _outcome_to_11, 12: _outcome_to_12},
+    earlier=(None, 1, 2, 3, 4),
 )
 
 

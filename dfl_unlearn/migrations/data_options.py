@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 TABLES = ("table", "builtin-table")
+STRATIFIED = {"split": "stratified"}
+"""The default split of tables and array files up to 0.10.0."""
 _CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
     7: {"table": {"header": "widest"}, "builtin-table": {"header": "widest"}},
     3: {"table": {"legacy_cells": True}},
@@ -25,6 +27,12 @@ def dataset_defaults(name: str, release: int) -> dict[str, Any]:
         if release <= last:
             defaults |= changes.get(name, {})
     return defaults
+
+
+def omits_split(name: object, options: Mapping[str, Any]) -> bool:
+    """Return whether a table or an array file was read with the default split."""
+    is_ours = name in (*TABLES, "arrays") and "file" in options  # hardly a user's own
+    return is_ours and options.get("split") in (None, "none")  # as TOML writes it
 
 
 def table_options(stored: Mapping[str, Any]) -> dict[str, Any]:

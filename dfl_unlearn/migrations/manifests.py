@@ -8,9 +8,11 @@ the entries, not at the number.
 from typing import Any
 
 from dfl_unlearn.migrations.data_options import (
+    STRATIFIED,
     TABLES,
     dataset_defaults,
     list_options,
+    omits_split,
     table_options,
 )
 from dfl_unlearn.migrations.release import FIRST_COMMON
@@ -18,6 +20,8 @@ from dfl_unlearn.migrations.steps import Steps
 
 UNSTATED_READING = "unstated_reading"
 """Marks, in ``info``, a run whose data may have been read by rules that it omits."""
+UNSTATED_SPLIT = "unstated_split"
+"""Marks, in ``info``, a run whose data may have been stratified by default."""
 REVEALING_KEYS = "revealing_keys"
 """Marks, in ``info``, a run whose attempts' keys may cover a table's statistics."""
 
@@ -77,6 +81,20 @@ def _manifest_to_11(stored: dict[str, Any]) -> dict[str, Any]:
     return manifest
 
 
+def _manifest_to_12(stored: dict[str, Any]) -> dict[str, Any]:
+    data, recipe = stored["data"], stored["data"].get("recipe")
+    if not recipe:
+        if "statistics" not in data and UNSTATED_READING not in stored.get("info", ()):
+            return stored  # no table
+    elif not omits_split(recipe["dataset"], options := recipe["dataset_options"]):
+        return stored
+    elif "split" in options:
+        data = data | {"recipe": recipe | {"dataset_options": options | STRATIFIED}}
+    else:
+        data = data | {"defaults": data.get("defaults", {}) | STRATIFIED}
+    return stored | {"data": data, "info": stored["info"] | {UNSTATED_SPLIT: True}}
+
+
 def _with_partial_tables(data: dict[str, Any]) -> dict[str, Any]:
     """Return a data entry whose table may lack rows or columns of its files."""
     recipe = data.get("recipe") or {}
@@ -114,7 +132,8 @@ def _checkpoint_to_10(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 _MANIFEST = Steps(
-    to={10: _manifest_to_10, 11: _manifest_to_11}, earlier=range(1, FIRST_COMMON)
+    to={10: _manifest_to_10, 11: _manifest_to_11, 12: _manifest_to_12},
+    earlier=range(1, FIRST_COMMON),
 )
 upgraded_checkpoint = Steps(to={10: _checkpoint_to_10}, earlier=(1,))
 

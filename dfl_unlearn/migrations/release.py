@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-RELEASE = 11
+RELEASE = 12
 """Releases 1 and 2 are both called 0.1.0; from 3, which is 0.2.0, each adds 0.1."""
 UNNUMBERED = 4
 """The algorithms of an attempt or a study that names none: those up to 0.3.0."""

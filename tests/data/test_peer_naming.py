@@ -144,7 +144,7 @@ def patients():
 
 def test_sites_written_as_floats_match_the_nodes(patients, tmp_path):
     patients.to_csv(file := tmp_path / "t.csv", index=False)
-    data = PeerData.from_table(file, "ill", peer="site", id="id")
+    data = PeerData.from_table(file, "ill", peer="site", id="id", split="random")
     graph = dfl.Topology.from_graph(nx.path_graph(4), labels=("4", "2", "3", "1"))
     run = train(graph, data, folder=tmp_path / "run")
     for each in (run, dfl.load_run(run.folder)):

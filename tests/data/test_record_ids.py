@@ -187,7 +187,7 @@ def test_different_binary_ids_stay_different():
 def test_binary_ids_keep_the_split_and_hashes_of_stored_runs():
     ids = [bytes([65 + k // 2, 128 + k]) for k in range(40)]
     now, stored = (
-        from_table({"code": codes}, id="code", test_share=0.2)
+        from_table({"code": codes}, id="code", test_share=0.2, split="stratified")
         for codes in (ids, [each.decode(errors="replace") for each in ids])
     )
     assert now.fingerprint() == stored.fingerprint()

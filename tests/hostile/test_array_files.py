@@ -422,10 +422,11 @@ def own(path, **more):
     return save(path, {"inputs": inputs, "labels": labels, **more})
 
 
-def test_own_arrays_hold_out_a_fifth_of_each_class(tmp_path):
+def test_own_arrays_hold_out_a_fifth(tmp_path):
     data = datasets.build("arrays", file=own(tmp_path / "a.npz"))
     assert (len(data.train), len(data.test), data.num_classes) == (48, 12, 3)
-    assert torch.bincount(data.test.labels).tolist() == [4, 4, 4]
+    by_class = datasets.build("arrays", file=tmp_path / "a.npz", split="stratified")
+    assert torch.bincount(by_class.test.labels).tolist() == [4, 4, 4]
     again = datasets.build("arrays", file=own(tmp_path / "a.safetensors"))
     assert again.sha256 == data.sha256
     whole = datasets.build("arrays", file=tmp_path / "a.npz", test_share=0.0)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -28,6 +28,7 @@ def arrays(
     feature_bound: float | None = None,
     norm_bound: float | None = None,
     map_labels: bool = True,
+    split: Literal["random", "stratified"] = "random",
 ) -> Dataset:
     """Custom arrays from a .npz or .safetensors file, read under strict limits.
 
@@ -40,12 +41,14 @@ def arrays(
         file: The file.
         num_classes: Number of classes, or 0 for regression; None infers it (see
             ``data.labels``).
-        test_share: If the file has no test set, the fraction in [0, 1) of each class
-            (of all samples, for regression) to hold out. The split is deterministic.
+        test_share: If the file has no test set, the fraction in [0, 1) to hold out.
+            The split is deterministic.
         feature_bound: Public bound on the absolute value of every feature, or None.
         norm_bound: Public bound on the norm of every sample, or None.
         map_labels: Whether to map labels such as 1..C, or 0 and 255, to 0..C-1.
             Otherwise every integer up to the largest label is a class.
+        split: ``random`` holds out samples by their position. ``stratified`` holds out
+            ``test_share`` of each class, which makes guarantees conditional.
 
     Returns:
         The dataset.
@@ -56,6 +59,7 @@ def arrays(
     """
     validate.of_type((str, Path), file=file)
     validate.number(test_share=test_share, at_least=0, below=1)
+    validate.one_of(("random", "stratified"), split=split)
     where = validate.safe_path(file)
     found = read_arrays(file)
     if set(found) not in (set(_TRAIN), {*_TRAIN, *_TEST}):
@@ -72,9 +76,11 @@ def arrays(
             f"(samples,) or (samples, K), got {inputs.shape} and {labels.shape}; give "
             "one label or one vector each"
         )
-    test = None
+    single = labels.ndim == 1 and not np.issubdtype(labels.dtype, np.floating)
+    test, by_labels = None, single and split == "stratified"
     if set(found) == set(_TRAIN):
-        test = _test_mask(labels, test_share)
+        strata = labels if by_labels else np.zeros(len(labels), np.int64)
+        test = held_out(strata, "arrays", test_share)
         parts = [(inputs[~test], labels[~test]), (inputs[test], labels[test])]
     else:
         parts = [(inputs, labels), (found[_TEST[0]], found[_TEST[1]])]
@@ -104,6 +110,7 @@ def arrays(
             records,
             train_origin=np.flatnonzero(~test),
             test_origin=np.flatnonzero(test),
+            by_labels=by_labels and test_share > 0,
         )
     return Dataset(
         train=train,
@@ -119,13 +126,6 @@ def arrays(
         held_out=test,
         records=records,
     )
-
-
-def _test_mask(labels: NDArray[Any], share: float) -> NDArray[np.bool_]:
-    whole = np.zeros(len(labels), np.int64)
-    single = labels.ndim == 1 and not np.issubdtype(labels.dtype, np.floating)
-    classes = labels if single else whole
-    return held_out(classes, "arrays", share)
 
 
 def _to_batch(where: str, inputs: NDArray[Any], labels: NDArray[Any]) -> TensorBatch:

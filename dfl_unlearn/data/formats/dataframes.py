@@ -54,7 +54,11 @@ from dfl_unlearn.data.sample_checksums import (
     uniform_by_id,
 )
 from dfl_unlearn.data.source_records import Index, fingerprinted_id
-from dfl_unlearn.data.table_preprocessing import Statistics, TablePreprocessing
+from dfl_unlearn.data.table_preprocessing import (
+    LEAST_ROWS,
+    Statistics,
+    TablePreprocessing,
+)
 from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
 
 _LOG = logging.getLogger(__name__)
@@ -126,7 +130,7 @@ def dataset_from_dataframes(
         frames["test"], filled["test"] = _normalize_frame(test, "test", columns.id)
     takes_all = columns.features is None and columns.text is None
     columns, features = _resolve_columns(
-        frames["the table"], columns, by_id=split == "by_id"
+        frames["the table"], columns, by_id=split_seed is not None
     )
     if takes_all and "row-number-features" not in _rules:
         _reject_row_numbers(frames["the table"], features)
@@ -158,19 +162,25 @@ def dataset_from_dataframes(
         + ([] if owner is None else [of_texts([*(names or ()), ""])[owner]])
         for each, named, rows, owner in zip(labels, ids, complete, owners, strict=True)
     ]
-    gone = None
+    gone, by_labels = None, False
     if test is None:
         strata = owners[0]
         if strata is None:
-            by_class = known.count and labels[0].ndim == 1
-            strata = labels[0].numpy() if by_class else np.zeros(len(labels[0]), int)
+            by_labels = (
+                split == "stratified" and known.count > 0 and labels[0].ndim == 1
+            )
+            strata = labels[0].numpy() if by_labels else np.zeros(len(labels[0]), int)
         if ids[0] is None:
             gone = held_out(strata, name, test_share)
-        elif split_seed is not None:
-            gone = uniform_by_id(ids[0][complete[0]], split_seed, "test") < test_share
         else:
-            record = record_numbers(ids[0][complete[0]])
-            gone = held_out_by_record(strata, record, name, test_share)
+            named = ids[0][complete[0]]
+            gone = held_out_by_record(strata, record_numbers(named), name, test_share)
+            if split_seed is not None:
+                by_id = uniform_by_id(named, split_seed, "test") < test_share
+                if split == "by_id" or _leaves_enough_rows(by_id, gone, strata):
+                    gone = by_id
+                else:
+                    split_seed = None
         owners = [o if o is None else o[rows] for o in owners for rows in (~gone, gone)]
     if not guesses:
         _warn_about_peers_without_tests(owners[1], names)
@@ -239,6 +249,7 @@ def dataset_from_dataframes(
         texts=columns.text is not None,
         oldest=oldest,
         held_out=gone,
+        only_by_id=split == "by_id",
         preprocessing=None if guesses else fitted,
         records=table_records(
             train,
@@ -250,6 +261,7 @@ def dataset_from_dataframes(
             checksums=checksums,
             other_roles=[*columns.labels, columns.peer, columns.date],
             split_seed=split_seed,
+            by_labels=by_labels and test_share > 0,
         ),
     )
 
@@ -301,15 +313,16 @@ def table_problems(
 def _validated_split_seed(
     split: str | None, seed: int | None, columns: ColumnRoles
 ) -> int | None:
-    """Return the seed of a split by id, or None for the stratified split."""
-    split = "stratified" if split is None else split
-    validate.one_of(("stratified", "by_id"), split=split)
+    """Return the seed of a split by id, or None for another split."""
+    if split is None:
+        split = "random" if columns.id is None else "by_id"
+    validate.one_of(("by_id", "random", "stratified"), split=split)
     if seed is not None:
         validate.integer(split_seed=seed, at_least=0)
-    if split == "stratified" and seed is not None:
+    if split != "by_id" and seed is not None:
         raise InvalidArgumentError(
-            f"split_seed: must be left out for the stratified split, got {seed}; "
-            "give split='by_id'"
+            f"split_seed: must be left out for the {split} split, got {seed}; give "
+            "split='by_id' and an id column"
         )
     if split == "by_id" and columns.id is None:
         raise InvalidArgumentError(
@@ -317,6 +330,19 @@ def _validated_split_seed(
             "names each row's record"
         )
     return (seed or 0) if split == "by_id" else None
+
+
+def _leaves_enough_rows(
+    by_id: NDArray[np.bool_], at_random: NDArray[np.bool_], owner: NDArray[np.int64]
+) -> bool:
+    """Return whether a test mask gives statistics, and every owner a training row.
+
+    A table that is too small for statistics under the random split never does, unless
+    neither split holds out a row.
+    """
+    has_tests = min(by_id.sum(), at_random.sum()) >= LEAST_ROWS
+    has_tests |= not (by_id | at_random).any()
+    return bool(has_tests and np.isin(owner, owner[~by_id]).all())
 
 
 def _reject_totals_and_infinities(part: tuple[str, Any], names: list[str]) -> None:

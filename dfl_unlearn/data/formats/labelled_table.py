@@ -50,7 +50,7 @@ def table(
     text: str | None = None,
     date: str | None = None,
     categories: dict[str, tuple[str | int, ...]] | None = None,
-    split: Literal["stratified", "by_id"] | None = None,
+    split: Literal["by_id", "random", "stratified"] | None = None,
     split_seed: int | None = None,
     header: Literal["checked", "widest"] = "checked",
     _rules: tuple[TableRule, ...] = (),
@@ -85,9 +85,8 @@ def table(
             than the residual, or with outputs of a limited range or a large scale.
         num_classes: Number of classes, or 0 for regression; None infers it.
         classes: The labels in class order; None sorts them.
-        test_share: Without ``test``, the fraction in [0, 1) to hold out from each
-            class, or from each peer if ``peer`` is given. With ``id`` it is a fraction
-            of the records. The split is deterministic.
+        test_share: Without ``test``, the fraction in [0, 1) to hold out. With ``id`` it
+            is a fraction of the records. The split is deterministic.
         decimal: Decimal mark of a CSV file, ``.`` or ``,``; None infers it.
         feature_bound: Public bound on the absolute value of every feature, or None.
         text: Column of documents to use as inputs instead of ``features``. They require
@@ -98,9 +97,12 @@ def table(
             other value is treated as ``missing`` treats an empty cell.
         split: With ``by_id``, only the seed and a record's id decide whether it is
             held out, with probability ``test_share``, and which peer gets it if there
-            is no peer column. Deleting a row then moves no other record. None is
-            ``stratified``, as ``test_share`` describes it.
-        split_seed: That seed; None is the seed of the partition.
+            is no peer column. Deleting a row then moves no other record. ``random``
+            holds out that share of each peer, or of the table, by position. Without a
+            peer column, ``stratified`` holds it out of each class, which makes
+            guarantees conditional. None is ``by_id`` if there is an ``id``, and else
+            ``random``; ``PeerData.from_table`` lists the exceptions.
+        split_seed: The seed of ``by_id``; None is the seed of the partition.
         header: How a CSV file's header is found. ``widest`` takes the widest row with
             the columns' names and leaves out all above it. ``checked`` passes over a
             row of data, and refuses to leave one out.
@@ -154,13 +156,14 @@ def load_table_dataset(
     }
     if given.get("categories") is not None:
         given["categories"] = validated_categories(given["categories"])
+    name = datasets.built_in_name("table")
     if not all(isinstance(x, str | Path) for x in (table, test) if x is not None):
         sizes = given.pop("rows", None), given.pop("test_rows", None)
-        given = with_split_seed(datasets.built_in_name("table"), given, seed)
+        seeded = with_split_seed(name, roles | given, seed)
+        given = {key: x for key, x in seeded.items() if key not in roles}
         return _build(table, test, ColumnRoles(**roles), **given).subset(*sizes), None
     known = {"file": _absolute_path(table), "test": test and _absolute_path(test)}
     known = {key: x for key, x in (known | roles | given).items() if x is not None}
-    name = datasets.built_in_name("table")
     dataset = datasets.build(name, **with_split_seed(name, known, seed))
     if isinstance(known.get("statistics"), Mapping) and dataset.preprocessing:
         known["statistics"] = dataset.preprocessing.statistics  # as plain numbers

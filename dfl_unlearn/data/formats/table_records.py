@@ -92,6 +92,7 @@ def table_records(
     checksums: Sequence[Index],
     other_roles: Sequence[str | None] = (),
     split_seed: int | None = None,
+    by_labels: bool = False,
 ) -> SourceRecords:
     """Describe a table, and the test table that may follow it in each sequence.
 
@@ -135,6 +136,7 @@ def table_records(
         checksums=by_position(checksums[0], rows, int(positions[-1]) + 1),
         test_checksums=test_sums,
         split_seed=split_seed,
+        by_labels=by_labels,
         caveat="; ".join(caveats),
     )
 

@@ -97,6 +97,15 @@ class StoredResult:
         return bool(self.manifest["data"].get(STATISTICS, {}).get("columns"))
 
     @property
+    def was_split_by_labels(self) -> bool:
+        """Whether a share of each class of a table was held out."""
+        data = self.manifest["data"]
+        options = (data.get("recipe") or {}).get("dataset_options", {})
+        is_divided = "label" in options and not any(map(options.get, ("peer", "test")))
+        has_classes = data.get("about", {}).get("classes")
+        return bool(is_divided and has_classes and options.get("split") != "by_id")
+
+    @property
     def has_own_model(self) -> bool:
         """Whether the model is a user's module, a GNN or a language model."""
         return self.manifest["model"] is None
@@ -440,6 +449,11 @@ CORRECTIONS = (
         "the spread of influence was that of all data of the first owner",
         lambda x: x.trial.kind != "peer" and x.measures(*INFLUENCE_METRICS),
         of_protocol=False,
+    ),
+    CorrectedResult(
+        (0, 10),
+        "a forgotten label could decide which other rows of a table were held out",
+        lambda x: x.claim in ("exact", "certified") and x.was_split_by_labels,
     ),
 )
 

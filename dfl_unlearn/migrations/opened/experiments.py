@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import product
 from typing import Any
 
 from dfl_unlearn._core.settings_serialization import all_fields, settings_to_dicts
@@ -9,9 +10,11 @@ from dfl_unlearn._core.unlearners import methods, unlearners
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.migrations.data_options import (
+    STRATIFIED,
     TABLES,
     dataset_defaults,
     list_options,
+    omits_split,
     table_options,
 )
 from dfl_unlearn.migrations.manifests import with_present_kernel
@@ -41,7 +44,16 @@ Defaults = Callable[[Table, str], dict[str, Any]]
 
 def upgraded_experiment(stored: Table) -> dict[str, Any]:
     """Return a run's ``config.json`` or ``config.toml`` in the present format."""
-    return Steps(to={10: _experiment_to_10}, earlier=(None, 1))(dict(stored))
+    steps = Steps(to={10: _experiment_to_10, 12: _with_split}, earlier=(None, 1))
+    return steps(dict(stored))
+
+
+def _with_split(stored: Table) -> dict[str, Any]:
+    """State the split that an experiment up to 0.10.0 had by default."""
+    data = stored.get("data")
+    if isinstance(data, dict) and omits_split(data.get("use"), data):
+        return {**stored, "data": data | STRATIFIED}
+    return dict(stored)
 
 
 def _experiment_to_10(stored: dict[str, Any]) -> dict[str, Any]:
@@ -78,14 +90,14 @@ def is_same_call(stated: Table, stored: Table, release: int) -> bool:
     Two values may differ only if each is the default of its release. A method that was
     given by its name has the defaults of its preset.
     """
-    for by_name in (True, False):
+    for by_name, old in product((True, False), (stored, _with_split(stored))):
         present = partial(_defaults_now, by_name=by_name)
         now = _settings(stated, present, True)
-        if release >= FIRST_COMMON:  # no default has changed since
-            then = _settings(stored, present, True)
+        if release >= FIRST_COMMON:  # no declared default has changed since
+            then = _settings(old, present, True)
         else:
             former = partial(_defaults_then, release, by_name=by_name)
-            then = _settings(stored, former, False)
+            then = _settings(old, former, False)
         absent = None, True
         pairs = ((now.get(key, absent), then.get(key, absent)) for key in now | then)
         if all(

@@ -12,7 +12,8 @@ from typing import Any
 from dfl_unlearn.data.peer_data import PeerData, with_sorted_lists
 from dfl_unlearn.data.reading_rules import READERS
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.migrations.manifests import UNSTATED_READING
+from dfl_unlearn.migrations.data_options import STRATIFIED
+from dfl_unlearn.migrations.manifests import UNSTATED_READING, UNSTATED_SPLIT
 
 _TABLE_OPTIONS: tuple[dict[str, Any], ...] = (
     {"header": "widest"},  # up to 0.6.0
@@ -31,14 +32,25 @@ def with_matching_reading[T](
     try:
         return read(data)
     except DflUnlearnError:
-        if UNSTATED_READING in manifest["info"]:
-            for other in _other_readings(data, model):
-                with suppress(DflUnlearnError):
-                    return read(other)
+        for other in _other_readings(data, model, manifest["info"]):
+            with suppress(DflUnlearnError):
+                return read(other)
         raise
 
 
-def _other_readings(data: PeerData, model: Any) -> Iterator[PeerData]:
+def _other_readings(
+    data: PeerData, model: Any, marks: Mapping[str, Any]
+) -> Iterator[PeerData]:
+    if UNSTATED_READING in marks:
+        yield from _by_other_rules(data, model)
+    if UNSTATED_SPLIT in marks and data in READERS:
+        with suppress(DflUnlearnError):
+            yield (stratified := READERS[data](STRATIFIED, {}))
+            if UNSTATED_READING in marks:
+                yield from _by_other_rules(stratified, model)
+
+
+def _by_other_rules(data: PeerData, model: Any) -> Iterator[PeerData]:
     if getattr(model, "reads_texts", False):  # up to 0.3.0, each was a test sample
         yield replace(data, test=model.rows(range(len(model.texts))))
     lists: list[dict[str, Any]] = [{}]

@@ -120,6 +120,8 @@ def _retained_facts(data: PeerData, remaining: PeerData) -> dict[str, Any]:
     }
     if (seed := data.source_records.split_seed) is not None:
         facts["split_seed"] = seed
+    if data.source_records.by_labels:
+        facts["by_labels"] = True
     # Another platform rounds extracted features differently, so no hash can match them.
     rounded = data.extractor is not None
     tests = _tests_digest(data, rounded)
@@ -287,6 +289,7 @@ def _stored_encoding(facts: Mapping[str, Any]) -> Encoding:
         used_columns=facts.get("used_columns", ()),
         labels_counted=facts.get(COUNTED),
         split_seed=facts.get("split_seed"),
+        by_labels=facts.get("by_labels", False),
     )
 
 
