@@ -81,7 +81,7 @@ def printed_rows(result):
             continue
         cells = (escape_latex(cell.replace(" ± ", "±")) for cell in own[:-1])
         assert " & ".join(cells) + r" \\" in re.sub("[{}]", "", latex)
-        assert own[-1].partition(", δ")[0] == row[-1]
+        assert re.sub(r", δ = [\d.e-]+", "", own[-1]) == row[-1]
         for k, title in enumerate(head[:-1]):
             name = COLUMNS.get(title, "")
             if name.startswith("cost-") and own[k]:  # its unit is in the title

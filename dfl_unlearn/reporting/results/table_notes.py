@@ -223,14 +223,9 @@ def _notes_of_trial(trial: Trial) -> Iterator[Note]:
             PREPARATION,
         )
     if attempt.claim == "certified_conditional":
-        by_request = attempt.by_request.items()
-        yield from _first_of_each_kind(
-            {
-                f"request {k}": [*_condition_notes(x)] if x else []
-                for k, x in by_request
-            },
-            "requests",
-        )
+        issued = attempt.by_request.items()
+        conditions = {f"request {k}": [*_condition_notes(x)] for k, x in issued if x}
+        yield from _first_of_each_kind(conditions, "requests")
     if any(certificate.is_vacuous for certificate in attempt.certificates):
         yield Note(f"The guarantee of {method} is {VACUOUS}.", "vacuous")
 
