@@ -116,7 +116,8 @@ def influence(
             rounds cost less, though the replay goes on to the next checkpoint, which it
             must equal. Such a trace is ``partial``, and cannot be stored. None traces
             all.
-        group: A node attribute of the graph, which ``to_frame()`` adds as a column.
+        group: A node attribute of the graph, which ``to_frame()`` adds as a column. A
+            stored run keeps the attributes whose values are texts, numbers or tuples.
 
     Returns:
         The influence on every peer in every round; ``reach()`` summarizes it. It is

@@ -29,6 +29,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     rows_to_history,
 )
 from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.migrations.opened.node_attributes import attributes_in_graphml
 from dfl_unlearn.simulation.folder.config_and_request_json import request_from_dict
 from dfl_unlearn.simulation.folder.manifest_entries import JOINS
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -51,10 +52,44 @@ def topology_entry(topology: Topology) -> dict[str, Any]:
         "edges": topology.edges.tolist(),
         "labels": list(topology.labels),
         "fingerprint": topology.fingerprint(),
+        "attributes": _node_attributes(topology),
         **({"left": list(topology.left)} if topology.left else {}),
         **({"server": True} if topology.server else {}),
         **({} if places is None else {"positions": places.tolist()}),
     }
+
+
+def _node_attributes(topology: Topology) -> dict[str, dict[str, Any]]:
+    """Return the values of each attribute by peer; None and NaN count as missing.
+
+    An attribute is stored only if all its values are texts, numbers or tuples of them.
+    Lists, arrays and other objects may hold samples, which an erasure would not find.
+    """
+    found: dict[str, dict[str, Any]] = {}
+    for peer, attributes in topology.graph.nodes.items():
+        for name, value in attributes.items():
+            is_nan = isinstance(value, float | np.floating) and np.isnan(value)
+            if isinstance(name, str) and value is not None and not is_nan:
+                found.setdefault(name, {})[str(peer)] = _plain(value)
+    return {
+        name: values
+        for name, values in found.items()
+        if name != "pos" and None not in values.values()  # ``positions`` has that one
+    }
+
+
+def _plain(value: object) -> Any:
+    """Return a text, a finite number or a tuple of them for JSON; otherwise None."""
+    if isinstance(value, tuple):
+        parts = [_plain(part) for part in value]
+        return None if None in parts else parts
+    value = value.item() if isinstance(value, np.generic) else value
+    is_finite = isinstance(value, float) and np.isfinite(value)
+    return value if is_finite or isinstance(value, str | int) else None
+
+
+def _as_tuples(value: Any) -> Any:
+    return tuple(map(_as_tuples, value)) if isinstance(value, list) else value
 
 
 def write_topology(folder: RunFolder, topology: Topology) -> None:
@@ -109,6 +144,12 @@ def topology_from_entry(
     graph = nx.DiGraph() if known["directed"] else nx.Graph()
     graph.add_nodes_from(range(n))
     graph.add_edges_from((i, j) for i, j in known["edges"])
+    stored = known.get("attributes")
+    for name, values in (
+        attributes_in_graphml(folder) if stored is None else stored
+    ).items():
+        by_peer = {int(peer): _as_tuples(x) for peer, x in values.items()}
+        nx.set_node_attributes(graph, by_peer, name)
     topology = Topology(
         graph=graph,
         weights=weights,
