@@ -41,9 +41,6 @@ TRAINS: frozenset[Source] = frozenset({"models", "rounds"})
 CORRECTS: frozenset[Source] = TRAINS | {"samples"}
 """What a correction of the current models and its recovery rounds read."""
 
-EVENTS = "events"
-"""Key in a run's ``info`` of its events, once they include more than training."""
-
 REFUTED = "the models still depend on the forget set"
 """The ``fault`` of a request whose claim of exactness was refuted; it is stored."""
 

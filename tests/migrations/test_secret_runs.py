@@ -37,7 +37,7 @@ def test_a_private_run_opens_unchanged_with_its_secret():
 
 def test_a_killed_one_resumes_as_its_release_did():
     resumed, finished = dfl.resume("killed"), dfl.load_run("finished")
-    is_bitwise = replays_bitwise(finished.info["platforms"], finished.info)
+    is_bitwise = replays_bitwise(finished.facts)
     distance = (resumed.state.params - finished.state.params).abs().max()
     assert distance <= (0 if is_bitwise else 1e-5)
     assert (manifest("killed")["format"], manifest("killed")["noise"]) == (

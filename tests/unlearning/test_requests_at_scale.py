@@ -13,6 +13,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.simulation.run_facts import RunFacts
 from dfl_unlearn.simulation.training import memory_estimate
 from dfl_unlearn.unlearning import quick_sample
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients
@@ -131,6 +132,6 @@ def test_a_request_does_not_parse_the_earlier_events_again(monkeypatch):
         request = dfl.ForgetRequest.samples(peer, [0])
         run = dfl.unlearn(run, request, "dp-gossip").as_run().train(1)
     assert not parsed
-    stored = replace(run, info=json.loads(json.dumps(run.info)))
+    stored = replace(run, facts=RunFacts.from_json(json.loads(json.dumps(run.info))))
     assert stored.events == run.events
     assert len(run.events) == 7 <= len(parsed)

@@ -311,13 +311,6 @@ def describe_numerics(model: FlatModel, config: SimulationConfig) -> dict[str, A
     }
 
 
-def recorded_numerics(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the recorded numerical choices that a resumed run must keep."""
-    scoring = {key: arithmetic.get(key) for key in (ESTIMATED, CURVE)}
-    validate.integer(at_least=1, **{k: v for k, v in scoring.items() if v is not None})
-    return {key: arithmetic[key] for key in ("kernel", "chunk_peers")} | scoring
-
-
 def run_digest(
     params: Tensor,
     history: History,

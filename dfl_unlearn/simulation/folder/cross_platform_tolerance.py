@@ -10,6 +10,7 @@ the only one, a replay must have the same bits; otherwise it must agree to withi
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from dfl_unlearn.engine.platform_fingerprint import processor_and_libraries
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.run_facts import RunFacts
 
 _log = logging.getLogger(__name__)
 
@@ -37,20 +39,20 @@ _BUCKETS = 64
 _reported: set[Path | None] = set()
 
 
-def this_platform(info: Mapping[str, Any]) -> str:
-    """Return the id of this platform, as far as it affects the run with this info."""
-    used, found = info.get("arithmetic", {}), repr(processor_and_libraries())
-    if used.get("device", "cpu") != "cpu":
+def this_platform(facts: RunFacts) -> str:
+    """Return the id of this platform, as far as it affects a run with these facts."""
+    used, found = facts.arithmetic, repr(processor_and_libraries())
+    if used.device not in (None, "cpu"):
         return UNKNOWN
-    if "compiler" in used:
+    if used.compiler is not None:
         with suppress(DflUnlearnError, OSError):
             found += compiler_version()
     return sha256(found.encode()).hexdigest()[:16]
 
 
-def feature_platforms(data: PeerData) -> list[str]:
+def feature_platforms(data: PeerData) -> tuple[str, ...]:
     """Return the platforms, other than this one, that computed the data's features."""
-    return [UNKNOWN] if data.transform is not None and data.transform.foreign else []
+    return (UNKNOWN,) if data.transform is not None and data.transform.foreign else ()
 
 
 def stored_platforms(known: Mapping[str, Any]) -> list[str]:
@@ -60,17 +62,16 @@ def stored_platforms(known: Mapping[str, Any]) -> list[str]:
     return [str(name) for name in found]
 
 
-def with_this_platform(
-    info: Mapping[str, Any], others: Iterable[str] = ()
-) -> dict[str, Any]:
-    """Return a stored ``info`` that also lists this platform and ``others``."""
-    listed = {*stored_platforms(info), *others, this_platform(info)}
-    return {**info, PLATFORMS: sorted(listed)}
+def with_this_platform(facts: RunFacts, others: Iterable[str] = ()) -> RunFacts:
+    """Return facts that also list this platform and ``others``."""
+    listed = {*(facts.platforms or ()), *others, this_platform(facts)}
+    return replace(facts, platforms=tuple(sorted(listed)))
 
 
-def replays_bitwise(platforms: Iterable[str], info: Mapping[str, Any]) -> bool:
-    """Return whether no other platform than this one is among ``platforms``."""
-    return all(name != UNKNOWN and name == this_platform(info) for name in platforms)
+def replays_bitwise(facts: RunFacts, platforms: Iterable[str] | None = None) -> bool:
+    """Return whether only this platform is among the run's, or among ``platforms``."""
+    names = facts.platforms or () if platforms is None else platforms
+    return all(name != UNKNOWN and name == this_platform(facts) for name in names)
 
 
 def relative_distance(found: Tensor, stored: Tensor) -> float:

@@ -43,7 +43,6 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     replays_bitwise,
     report_tolerance,
-    stored_platforms,
 )
 from dfl_unlearn.simulation.folder.feature_verification import (
     read_transform,
@@ -60,6 +59,7 @@ from dfl_unlearn.simulation.folder.manifest_entries import (
     STATISTICS,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stored_facts import stored_facts
 
 
 def data_entry(data: PeerData) -> dict[str, Any]:
@@ -318,7 +318,7 @@ def data_mismatch_remedy(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
 
 def computed_only_here(manifest: Mapping[str, Any]) -> bool:
     """Return whether no other platform has computed a part of the run."""
-    return replays_bitwise(stored_platforms(manifest["info"]), manifest["info"])
+    return replays_bitwise(stored_facts(manifest))
 
 
 def _describe_data(known: Mapping[str, Any]) -> str:

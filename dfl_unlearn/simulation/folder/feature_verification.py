@@ -23,7 +23,6 @@ from dfl_unlearn.data.float_labels import all_batches
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
-from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.commit_request import FINAL
@@ -38,6 +37,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
 )
 from dfl_unlearn.simulation.folder.noise_secret import read_rng
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stored_facts import stored_facts
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_round_metrics,
     read_topology,
@@ -203,7 +203,7 @@ def _verified_by_retraining(
     if committed := manifest.get("committed"):
         config = replace(config, rounds=int(committed[0]["round"]))
     requests = [request_from_dict(past) for past in manifest["forgotten"]]
-    arithmetic = recorded_numerics(manifest["info"]["arithmetic"])
+    arithmetic = stored_facts(manifest).arithmetic.to_repeat()
 
     def trained_on(data: PeerData) -> TrainedRun:
         before = data_before_requests(data, requests)

@@ -14,25 +14,25 @@ from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.simulation.carried_out import RequestSummary
 from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.trained_run import CONTINUED, TrainedRun
+from dfl_unlearn.simulation.folder.stored_facts import stored_facts
+from dfl_unlearn.simulation.run_facts import RunFacts
+from dfl_unlearn.simulation.trained_run import TrainedRun
 
-_SUMMARIES = "request_summaries"
 
-
-def summaries_entry(run: TrainedRun) -> dict[str, Any]:
-    """Return the entry of ``info`` for a run that is saved with applied requests."""
+def with_summaries(run: TrainedRun) -> RunFacts:
+    """Return the facts of a run that is saved with its applied requests."""
     known = {x.request_id: asdict(x.summary) for x in run.carried_out if x.summary}
-    return {_SUMMARIES: known} if known else {}
+    return run.facts.followed_by(RunFacts(request_summaries=known or None))
 
 
 def read_summaries(
     manifest: Mapping[str, Any], folder: RunFolder
 ) -> dict[str, RequestSummary]:
     """Return the summaries that a folder has, by request id."""
-    info = manifest["info"]
-    found = {k: RequestSummary(**x) for k, x in info.get(_SUMMARIES, {}).items()}
-    # The rounds of ``CONTINUED`` requests cannot be told from further training.
-    committed = manifest.get("committed", [])[info.get(CONTINUED, 0) :]
+    facts = stored_facts(manifest)
+    found = {k: RequestSummary(**x) for k, x in (facts.request_summaries or {}).items()}
+    # The rounds of ``continued`` requests cannot be told from further training.
+    committed = manifest.get("committed", [])[facts.continued or 0 :]
     config = config_from_dict(manifest["training"]) if committed else None
     for entry in committed:
         assert config is not None

@@ -21,6 +21,7 @@ from dfl_unlearn.engine.kernels import compiler, selection, workload
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.run_facts import RunFacts
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.trained_run import continuation_config
 
@@ -144,7 +145,7 @@ def test_a_run_that_stops_early_records_the_kernel_that_trained_it(
 @chooses_compiled
 def test_a_long_run_without_a_recorded_kernel_stays_stacked(long_from_ten_rounds):
     trained = simulate("ring", DATA, "logistic", SimulationConfig.plain(rounds=10))
-    imported = replace(trained, info={})
+    imported = replace(trained, facts=RunFacts())
     assert continuation_config(trained).kernel == "compiled"
     assert continuation_config(imported).kernel == "stacked"
     assert kernel_of(retrain(imported, DATA)) == "stacked"

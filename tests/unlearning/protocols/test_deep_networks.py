@@ -11,6 +11,7 @@ from torch import nn
 import dfl_unlearn as dfl
 from dfl_unlearn.models.curvature import objective_and_operators as operators
 from dfl_unlearn.models.resnet import three_stage_resnet
+from dfl_unlearn.simulation.run_facts import RunFacts
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.protocols.newton import local_models_variant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
@@ -169,7 +170,9 @@ def test_lamri2026_ascends_alike_with_and_without_the_compiled_kernel():
     run = trained()
     if run.info["arithmetic"]["kernel"] != "compiled":
         pytest.skip("needs the compiled kernel")
-    by_torch = replace(run, info={**run.info, "arithmetic": {"kernel": "loop"}})
+    by_torch = replace(
+        run, facts=RunFacts.from_json(run.info | {"arithmetic": {"kernel": "loop"}})
+    )
     ascent = dfl.Lamri2026(
         hops=3,
         restart_probability=1,

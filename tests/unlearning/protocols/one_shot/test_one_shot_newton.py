@@ -36,6 +36,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.curvature.stored.kfac_step import kronecker_factor_sums
+from dfl_unlearn.simulation.run_facts import RunFacts
 from dfl_unlearn.simulation.training import curvature_statistics, pausable_stopwatch
 from dfl_unlearn.simulation.training.curvature_statistics import (
     Statistics,
@@ -165,7 +166,7 @@ def test_the_request_reads_no_retained_sample_and_sends_n_minus_1_messages(model
 def test_missing_statistics_are_computed_as_training_would_have(model, monkeypatch):
     share_noise(monkeypatch)
     run = trained(model)
-    bare = run.replaced(personal={}, info={})
+    bare = run.replaced(personal={}, facts=RunFacts())
     stored, late = unlearn(run, SAMPLES, LOOSE), unlearn(bare, SAMPLES, LOOSE)
     assert late.state.params.equal(stored.state.params)
     for part in ("cost", "preparation"):
