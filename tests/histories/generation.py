@@ -17,7 +17,7 @@ FEATURES = ["age", "dose"]
 PUBLIC = {"age": (50.0, 10.0), "dose": (2.0, 1.0)}
 TABLES = {
     "table": {},
-    "stratified table": {"split": "stratified"},
+    "table split by position": {"split": "random"},
     "table without sites": {"peer": None, "peers": list(SITES)},
     "table scaled by its training set": {"statistics": "train"},
     "table with public figures": {"statistics": PUBLIC},
