@@ -34,7 +34,8 @@ class Step:
         preparation: The total of their precomputation, if there was any.
         time_is_lower_bound: As for an ``Outcome``, for any of them.
         guarantee: The weakest of their guarantees, as these stand now.
-        certificate: Their certificate with the largest epsilon, if all have one.
+        certificate: That of this request, or of an earlier one with a larger epsilon;
+            None unless all so far have one.
         retained_epsilon: That of each retained sample; None without private training.
         budget_left: The least epsilon that is left in any account.
         retrainings: The test scores of the further retrainings that it took to judge

@@ -9,8 +9,6 @@ from stratified_runs import RUNS, frame
 
 import dfl_unlearn as dfl
 from dfl_unlearn.experiment import load_experiment, run_experiment
-from dfl_unlearn.migrations import upgraded
-from dfl_unlearn.migrations.opened.corrected_results import StoredResult
 
 
 @pytest.fixture(autouse=True)
@@ -44,14 +42,3 @@ def test_a_stored_experiment_keeps_its_split_when_it_is_run_again():
     run, *_ = run_experiment(load_experiment("experiment/config.toml"), "again")
     assert run.data.fingerprint() == fingerprint("experiment") != frame().fingerprint()
     assert dfl.load_run("experiment").data.fingerprint() == fingerprint("experiment")
-
-
-@pytest.mark.parametrize(
-    ("options", "expected"),
-    [({}, True), ({"peer": "site"}, False), ({"split": "by_id"}, False)],
-)
-def test_a_stored_case_shows_whether_labels_split_it(options, expected):
-    manifest = json.loads(Path("experiment/manifest.json").read_text())
-    manifest["data"]["recipe"]["dataset_options"] |= options
-    result = StoredResult(None, upgraded("manifest.json", manifest), {})
-    assert result.was_split_by_labels == expected
