@@ -455,8 +455,13 @@ class Certificate:
         )
         by_id = SPLIT_BY_ID.name in names
         lines = tuple(line for line in general if not (by_id and line == _PARTITION))
-        lines = (_STATED, *lines) if self.bound == "stated" else lines
-        return (_SEEDED, *lines) if self.has_seeded_noise else lines
+        return (*self.own_limitations, *lines)
+
+    @property
+    def own_limitations(self) -> tuple[str, ...]:
+        """Those of the ``limitations`` that only some certificates have."""
+        applies = {_SEEDED: self.has_seeded_noise, _STATED: self.bound == "stated"}
+        return tuple(line for line in applies if applies[line])
 
     @property
     def has_seeded_noise(self) -> bool:

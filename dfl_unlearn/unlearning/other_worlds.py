@@ -34,6 +34,19 @@ def other_worlds(
     yield _with_other_training(replace(run, data=data), draws, _CHANGES[-1] * models)
 
 
+def with_models_exchanged(run: TrainedRun) -> TrainedRun | None:
+    """Return the run in which each peer has the model of the next; None if all agree.
+
+    A choice of the best peer is then always another, whatever it is judged by.
+    """
+    members, params = torch.from_numpy(run.members), run.state.params.clone()
+    params[members] = params[members.roll(-1)]
+    if params.equal(run.state.params):
+        return None
+    state = replace(run.state, params=params)
+    return replace(run, state=state, digest=state_digest(state))
+
+
 def _with_other_training(
     run: TrainedRun, draws: torch.Generator, change: float
 ) -> TrainedRun:

@@ -74,6 +74,10 @@ _MEANING = {
     "vacuous": "The ε is proven, but too large to bound anything.",
     "none": "This protocol has no certificate. Its effect can only be measured.",
 }
+_STATED_MEANING = (
+    "The guarantee holds if the sensitivity does, which is the claim of the protocol's "
+    "author. An audit can test it."
+)
 
 
 _VERDICTS = {
@@ -235,8 +239,10 @@ def limitations_section(view: ResultsView) -> Html:
 
 def limitations_of(claims: Iterable[Certificate | None], *further: str) -> Html:
     """Return ``limitations_section`` for any certificates, with ``further`` limits."""
-    modes: set[NoiseMode] = {c.noise_mode for c in claims if c} or {"simulated"}
-    limits = (*certificate_limitations(*sorted(modes)), *_LIMITS, *further)
+    issued = [claim for claim in claims if claim]
+    modes: set[NoiseMode] = {claim.noise_mode for claim in issued} or {"simulated"}
+    own = dict.fromkeys(line for claim in issued for line in claim.own_limitations)
+    limits = (*own, *certificate_limitations(*sorted(modes)), *_LIMITS, *further)
     return h.section(
         "What this does not prove", h.tag("div", h.bullet_list(limits), class_="small")
     )
@@ -273,7 +279,12 @@ def _claim_block(
         h.tag("span", remark or _assumptions_line(cases, claim), class_="soft"),
     )
     details = _certificate_details(cases, claim)
-    body = h.join(h.tag("p", remark or _MEANING[claim.status]), *details, *further)
+    meaning = _MEANING[claim.status]
+    if claim.status == "certified" and any(
+        x.bound == "stated" for x in cases.certificates
+    ):
+        meaning = _STATED_MEANING
+    body = h.join(h.tag("p", remark or meaning), *details, *further)
     return h.collapsible(
         summary, body, glossary.glossary_for(body), class_=f"claim {claim.look}"
     )
@@ -357,6 +368,8 @@ def _assumptions_line(cases: CertificateCases, claim: GuaranteeStatement) -> str
     count = len({x.name for own in weakest_first for x in own.assumptions})
     rests = "Its assumption is" if count == 1 else f"All {count} assumptions are"
     met = f"{rests} proven or enforced. " if count else ""
+    if any(own.bound == "stated" for own in weakest_first):
+        met = "Its sensitivity is stated, not checked. "
     return f"{met}Messages sent before the request cannot be recalled."
 
 
