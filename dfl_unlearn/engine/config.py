@@ -30,7 +30,8 @@ from dfl_unlearn.engine.rounds.optimizer_options import (
     check_optimizer,
     normalize_optimizer_name,
 )
-from dfl_unlearn.engine.trainers.interface import PrivateSteps, Trainer, trainer_remedy
+from dfl_unlearn.engine.trainers.interface import Trainer, check_trainer
+from dfl_unlearn.engine.trainers.support import PrivateSteps, TrainerSupport
 from dfl_unlearn.engine.unstated import is_unstated, unstated
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import Registry
@@ -447,9 +448,7 @@ class SimulationConfig:
             listed = ListedNetworks.of(self.schedule, self.rounds)
             object.__setattr__(self, "schedule", listed)
         validate.integer(seed=self.public_seed, at_least=0, at_most=2**63 - 1)
-        validate.of_type(
-            Trainer, why=trainer_remedy(self.trainer), trainer=self.trainer
-        )
+        check_trainer(self.trainer)
         validate.of_type(LocalSteps, local=self.local)
         if not is_unstated(self.peer_weighting):
             weightings = ("uniform", "size", "updates")
@@ -535,7 +534,7 @@ class SimulationConfig:
 
     def calibrated(self) -> SimulationConfig:
         """Return the settings with a target epsilon replaced by its noise."""
-        calibrate = getattr(self.trainer, "calibrate_noise", None)
+        calibrate = TrainerSupport(self.trainer).calibrate_noise
         return self if calibrate is None else calibrate(self)
 
     @property
@@ -546,8 +545,7 @@ class SimulationConfig:
     @property
     def private(self) -> PrivateSteps | None:
         """The trainer's differential-privacy settings; None if it is not private."""
-        found: PrivateSteps | None = getattr(self.calibrated().trainer, "private", None)
-        return found
+        return TrainerSupport(self.calibrated().trainer).private
 
     @property
     def chosen(self) -> Assumption | None:
@@ -566,7 +564,10 @@ class SimulationConfig:
     @property
     def trusted(self) -> tuple[Assumption, ...]:
         """Assumptions that guarantees about training make about external code."""
-        found = (getattr(part, "trusted", None) for part in (self.local, self.trainer))
+        found = (
+            getattr(self.local, "trusted", None),
+            TrainerSupport(self.trainer).trusted,
+        )
         return tuple(each for each in found if isinstance(each, Assumption))
 
     @property

@@ -27,6 +27,7 @@ from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import (
     DataError,
     InvalidArgumentError,
@@ -261,7 +262,7 @@ def check_topology_schedule(config: SimulationConfig, topology: Topology) -> Non
             "'out-degree'"
         )
     solves = isinstance(trainer, LeastSquares)
-    if solves or hasattr(trainer, "network") or trainer.form == "events":
+    if solves or TrainerSupport(trainer).network or trainer.form == "events":
         return  # these trainers do not use the mixing matrix
     name = trainers.find(trainer) or type(trainer).__name__
     has_mass = config.faults and config.faults.weight_policy == "push_sum"

@@ -5,6 +5,7 @@ A stored run is not checked, since it must go on as it was trained.
 
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
@@ -38,7 +39,7 @@ def check_new_run(
             "replaces them, got others; leave out the mixing rule, or let the schedule "
             "return a Topology with your weights"
         )
-    if not getattr(config.trainer, "ignores_weights", False):
+    if not TrainerSupport(config.trainer).ignores_weights:
         return
     if isinstance(schedule, Constant | TopologySequence | ListedNetworks):
         topology = schedule.at(0)  # any other schedule chooses its weights itself

@@ -14,6 +14,7 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
 )
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.tracing.async_round_derivative import EventRound
@@ -49,7 +50,7 @@ def round_derivative_of(trainer: object) -> Derivative | None:
     """
     if isinstance(trainer, EventTrainer):  # event trainers can only merge linearly
         return EventRound
-    return DERIVATIVES.get(type(trainer)) if getattr(trainer, "linear", True) else None
+    return DERIVATIVES.get(type(trainer)) if TrainerSupport(trainer).linear else None
 
 
 def supported_influence_modes(config: SimulationConfig) -> list[InfluenceMode]:

@@ -1,7 +1,5 @@
 """The least memory that a protocol needs, which is checked before it starts."""
 
-from numbers import Integral
-
 from dfl_unlearn.simulation.trained_run import TrainedRun
 from dfl_unlearn.simulation.training.memory_estimate import (
     MemoryComponent,
@@ -9,8 +7,7 @@ from dfl_unlearn.simulation.training.memory_estimate import (
     state_buffers_memory,
 )
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, label_of
-
-_ROUNDS = ("rounds", "recovery_rounds", "gossip_rounds")  # options for further gossip
+from dfl_unlearn.unlearning.support import support_of
 
 
 def protocol_memory(run: TrainedRun, protocol: UnlearningProtocol) -> MemoryEstimate:
@@ -23,8 +20,7 @@ def protocol_memory(run: TrainedRun, protocol: UnlearningProtocol) -> MemoryEsti
             remedy="fewer peers or a smaller model",
         )
     ]
-    rounds = (getattr(protocol, option, 0) for option in _ROUNDS)
-    if any(isinstance(x, Integral) and x for x in rounds):  # a user's may be anything
+    if support_of(protocol).has_rounds:
         parts.append(state_buffers_memory(run.data, run.model, run.config))
     what = f"protocol: {n} peers x {size} parameters in {label_of(protocol)}"
     return MemoryEstimate(what=what, held=0, parts=tuple(parts))

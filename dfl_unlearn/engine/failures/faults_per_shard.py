@@ -20,10 +20,8 @@ from dfl_unlearn.engine.failures.byzantine import MessageAttack, MessageAttacker
 from dfl_unlearn.engine.failures.effective_mixing import undelivered_arc_mask
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
-from dfl_unlearn.engine.trainers.interface import (
-    optional_method,
-    trainer_mixing_topologies,
-)
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
@@ -267,7 +265,7 @@ def check_topology_compatibility(
     config: "SimulationConfig", topology: Topology
 ) -> None:
     """Reject a trainer or fault plan that is incompatible with the topology."""
-    if own := optional_method(config.trainer, "check_network"):
+    if own := TrainerSupport(config.trainer).check_network:
         own(topology)
     if not config.faults:
         return

@@ -278,7 +278,7 @@ class _Vmap(KernelEntry):
             and type(model) is FlatModel
             and config.clip_norm is None
             and min(work.data.n, config.block_peers) >= _TOGETHER
-            and not hasattr(config.trainer, "react")  # then few peers step at once
+            and config.trainer.form != "events"  # then few peers step at once
             and not any(_is_unsuited_to_vmap(part) for _, part in model.modules())
             and _batches_small_operations(work)
             and (not model.random or _passes_trial(self, work))

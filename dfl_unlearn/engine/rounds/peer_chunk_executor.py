@@ -22,6 +22,7 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rounds.local_training import LocalTraining
 from dfl_unlearn.engine.rounds.optimizer_options import optimizer_state_names
 from dfl_unlearn.engine.trainers.interface import Report, Rows
+from dfl_unlearn.errors import InvalidArgumentError
 
 
 def torch_optimizer_state_names(local: LocalSteps) -> dict[str, bool]:
@@ -99,6 +100,14 @@ class ChunkRows:
             else:
                 self._taken[name] = take_rows(whole, index)
         return self._taken[name]
+
+    def __setitem__(self, name: str, value: Tensor) -> None:
+        """Accept the result of an operation in place, such as ``-=``."""
+        if value is not self[name]:  # a copy would change the views taken before
+            raise InvalidArgumentError(
+                f"rows[{name!r}]: must be changed in place, got another "
+                f"{type(value).__name__}; write rows[{name!r}].copy_(value)"
+            )
 
     def write_back(self) -> None:
         """Write any copied rows back to the state."""

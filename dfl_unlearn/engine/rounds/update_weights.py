@@ -20,7 +20,7 @@ from torch import Tensor
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.personal_layers import unaveraged_layer_slices
 from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
-from dfl_unlearn.engine.trainers.interface import optional_method
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
@@ -95,7 +95,7 @@ def forms_exact_mean(
     """Return whether every round ends with the mean of all models at every peer."""
     trainer = config.trainer
     averages = trainer.form == "atc" and "params" in trainer.mixed
-    if not averages or optional_method(trainer, "combine") or config.faults.unreliable:
+    if not averages or TrainerSupport(trainer).combine or config.faults.unreliable:
         return False
     if not isinstance(network, Topology):
         return False

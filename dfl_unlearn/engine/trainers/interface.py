@@ -8,18 +8,27 @@ peers only through their messages.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, runtime_checkable
+from typing import (
+    TYPE_CHECKING,
+    ClassVar,
+    Literal,
+    Protocol,
+    get_args,
+    runtime_checkable,
+)
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.array_types import Floats
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.engine.trainers.support import PrivateSteps as PrivateSteps
+from dfl_unlearn.engine.trainers.support import TrainerSupport
+from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.rng import RngTree
     from dfl_unlearn.topology.graph import Topology, TopologySchedule
     from dfl_unlearn.topology.mixing import Stochastic
 
@@ -39,23 +48,6 @@ class Report:
 
     loss: Floats | Tensor
     norms: Floats | Tensor
-
-
-@dataclass(frozen=True, kw_only=True)
-class PrivateSteps:
-    """The parameters of a DP-SGD step, which protects each individual sample.
-
-    The step includes each of the peer's n stored samples independently with probability
-    ``rate`` (Poisson subsampling) and clips every included gradient to ``clip_norm``.
-    It adds noise with standard deviation ``noise_multiplier * clip_norm`` per
-    coordinate to the *sum*, even if the batch is empty, and divides by ``rate * n``,
-    which is public. ``clip_norm`` and ``noise_multiplier`` are positive, and ``rate``
-    is in (0, 1].
-    """
-
-    clip_norm: float
-    noise_multiplier: float
-    rate: float
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -92,6 +84,10 @@ class Rows(Protocol):
 
     def __getitem__(self, name: str) -> Tensor:
         """Return ``params`` or a slot, ``(k, P)`` or ``(k, 1)``; writes persist."""
+        ...
+
+    def __setitem__(self, name: str, value: Tensor) -> None:
+        """Complete an operation in place, such as ``rows["params"] -= step``."""
         ...
 
 
@@ -158,32 +154,7 @@ class ChunkWork(Protocol):
 class Trainer(Protocol):
     """A synchronous gossip training algorithm, defined on blocks of peers.
 
-    A trainer may also define any of the following:
-
-    * ``private`` (``PrivateSteps``): its rounds spend privacy budget in the run's
-      ledger, and it trains only through ``ChunkWork.dp_sgd_step``.
-    * ``numbers``: names of the ``slots`` that are scalars, shape ``(k, 1)``.
-    * ``network(topology)``: maps a round's topology to the ``Topology`` whose weights
-      it mixes with. ``weight_policy="push_sum"`` then only makes senders keep
-      undelivered weight; the trainer tracks the mass itself.
-    * ``check_network(topology)``: raises if it cannot train on that topology.
-    * ``combine(heard, t)``: aggregates a ``ReceivedMessages`` to shape ``(k, P)`` in
-      place of the matrix product; called for every mixed vector of peers that receive a
-      message.
-    * ``message_bytes(size, item_size)``: the payload of one message, if that is not all
-      of ``mixed``.
-    * ``participants(rng, n, t)``: the mask, shape ``(N,)``, of the peers that train in
-      round t. Only their work counts, and a server exchanges models only with them.
-    * ``gossips_when_idle``: true if ``before`` and ``after`` also take effect at peers
-      that are slow or down; their steps then change nothing and their gradients are 0.
-      Otherwise all effects of the two on such peers are undone.
-    * ``goes_on``: false if training cannot continue from the peers' state alone.
-    * ``backend()``: the ``Backend`` that runs its rounds in place of the engine's.
-    * ``trusted`` (``Assumption``): what a guarantee assumes about foreign code in it.
-    * ``linear``: false if its messages are not linear in the models, so that influence
-      cannot be traced through them.
-    * ``per_class``: true if the statistics of a closed-form solution are kept by class.
-    * ``react``: makes it event-driven; see ``EventTrainer``.
+    ``TrainerSupport`` lists the optional members.
     """
 
     @property
@@ -239,38 +210,20 @@ class StatelessTrainer:
         return None
 
 
-def trainer_remedy(given: object) -> str:
-    """Return advice for an object that is not a ``Trainer``: what it lacks."""
+def check_trainer(given: object) -> None:
+    """Reject an object that lacks a member of ``Trainer``, or has an invalid one."""
     members = [name for name in vars(Trainer) if not name.startswith("_")]
-    missing = [name for name in members if not hasattr(given, name)]
-    return (
-        "e.g. DSgd(form='atc')" if missing == members else f"add {', '.join(missing)}"
-    )
-
-
-def optional_method(trainer: Trainer, name: str) -> Callable[..., Any] | None:
-    """Return an optional trainer method; None if it is absent or not callable."""
-    found = getattr(trainer, name, None)
-    return found if callable(found) else None
-
-
-def round_participants(
-    trainer: Trainer, rng: "RngTree", n: int, t: int
-) -> NDArray[np.bool_]:
-    """Return the mask of the peers that train in round t; all unless it samples."""
-    draw = optional_method(trainer, "participants")
-    sampled: NDArray[np.bool_] = draw(rng, n, t) if draw else np.ones(n, dtype=np.bool_)
-    return sampled
-
-
-def can_continue_training(trainer: Trainer) -> bool:
-    """Return whether further rounds can start from the peers' state alone."""
-    return bool(getattr(trainer, "goes_on", True))
-
-
-def samples_clients(trainer: Trainer) -> bool:
-    """Return whether a trainer chooses the peers that train in each round."""
-    return optional_method(trainer, "participants") is not None
+    found = TrainerSupport(given).members(members)
+    missing = [name for name in members if name not in found]
+    why = f"add {', '.join(missing)}" if found else "e.g. DSgd(form='atc')"
+    validate.of_type(Trainer, why=why, trainer=given)
+    validate.one_of(get_args(Iteration), **{"trainer.form": found["form"]})
+    for name, value in found.items():
+        if callable(vars(Trainer)[name]) and not callable(value):
+            raise InvalidTypeError(
+                f"trainer.{name}: must be a method, got {validate.safe_repr(value)}; "
+                "give that hyperparameter another name"
+            )
 
 
 def check_unused_settings(
@@ -291,17 +244,12 @@ def check_unused_settings(
             )
 
 
-def scalar_slots(trainer: Trainer) -> tuple[str, ...]:
-    """Return the trainer's slots that hold one scalar per peer."""
-    return tuple(getattr(trainer, "numbers", ()))
-
-
 def message_bytes(config: "SimulationConfig", size: int) -> int:
     """Return the payload in bytes of one training message, given the model size."""
-    trainer = config.trainer
-    if own := optional_method(trainer, "message_bytes"):
+    trainer, support = config.trainer, TrainerSupport(config.trainer)
+    if own := support.message_bytes:
         return int(own(size, config.item_size))
-    single = scalar_slots(trainer)
+    single = support.numbers
     return config.item_size * sum(1 if m in single else size for m in trainer.mixed)
 
 
@@ -309,7 +257,7 @@ def trainer_mixing_topologies(
     trainer: Trainer, schedule: "TopologySchedule"
 ) -> "TopologySchedule":
     """Return the topologies that a trainer mixes with; usually the given ones."""
-    network = optional_method(trainer, "network")
+    network = TrainerSupport(trainer).network
     if network is None or isinstance(schedule, ReweightedSchedule):
         return schedule
     return ReweightedSchedule(schedule, network)

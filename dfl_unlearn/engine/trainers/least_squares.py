@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import RidgeHead
@@ -75,7 +76,7 @@ def closed_form_if_ridge_head(
                 "use d-sgd, or the model ridge-head"
             )
         return config
-    if getattr(trainer, "per_class", False) and model.loss_name == "squared-error":
+    if TrainerSupport(trainer).per_class and model.loss_name == "squared-error":
         raise InvalidArgumentError(
             "per_class: must be False for a regression, got True; leave it out"
         )

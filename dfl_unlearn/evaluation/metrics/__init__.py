@@ -18,19 +18,21 @@ A metric that fits an attack, trains a model per peer or mostly repeats another 
 and as fast as the predictions.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Literal, get_args
 
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.registry import Registry
+from dfl_unlearn.registry import GIVEN, Registry, numbered, registered_name
 
 if TYPE_CHECKING:
     from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 
 Metric = Callable[["EvaluationView"], Tensor]
+Metrics = str | Metric | Iterable[str | Metric]
 World = Literal["before", "after", "reference"]
 WORLDS: tuple[World, ...] = ("before", "after", "reference")
 SetName = Literal["test", "retain", "forget"]
@@ -42,6 +44,8 @@ _PRINTED = {
     "peers": "cost-computing-peers",
     "time": "cost-simulated-seconds",
 }
+# Stored sweeps give the names of these metrics to objects, without a number.
+_CLASS_AVERAGES = "dfl_unlearn.evaluation.metrics.class_averages"
 
 metrics: Registry[Tensor] = Registry(
     "metrics", packages=("dfl_unlearn.evaluation.metrics",)
@@ -147,6 +151,50 @@ def metric_named(name: str) -> str:
     """Return the metric of a cost's printed name; any other name stays as it is."""
     is_printed = isinstance(name, str) and name in _PRINTED and name not in metrics
     return _PRINTED[name] if is_printed else name
+
+
+def metric_names(given: Metrics, taken: Iterable[str] = ()) -> list[str]:
+    """Return the names of one or several metrics, each a name or a function.
+
+    An unregistered function is registered under its own name, and is computed only
+    where it is named. It replaces an earlier one of that name, unless that is among
+    ``given`` or ``taken``.
+    """
+    listed = [given] if isinstance(given, str) or callable(given) else list(given)
+    used = {*taken, *(each for each in listed if isinstance(each, str))}
+    names: dict[int, str] = {}
+    for each in listed:
+        if callable(each) and id(each) not in names:
+            names[id(each)] = metrics.find(each) or _register(each, used)
+            used.add(names[id(each)])
+    return [names[id(x)] if callable(x) else metric_named(x) for x in listed]
+
+
+def is_given(name: str) -> bool:
+    """Return whether a name stands for a function that was passed as an object."""
+    return metrics.get(name).__module__ == GIVEN
+
+
+def _register(metric: Metric, used: set[str]) -> str:
+    name = next(
+        name
+        for name in numbered(registered_name(metric), "{}-{}")
+        if name not in used
+        and (
+            name not in metrics
+            or metrics.get(name).__module__ in (GIVEN, _CLASS_AVERAGES)
+        )
+    )
+    entry, info = partial(metric), getattr(metric, "info", None)
+    info = info if isinstance(info, MetricInfo) else MetricInfo(unit="")
+    vars(entry).update(
+        __module__=GIVEN,
+        __qualname__=name,
+        __doc__=metric.__doc__,
+        info=replace(info, default=False),
+    )
+    metrics.replace(name, entry)
+    return name
 
 
 def direction_of(name: str) -> Direction | None:

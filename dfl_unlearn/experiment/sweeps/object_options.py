@@ -17,10 +17,9 @@ from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.objects_to_config import NUMBERED, display_name
-from dfl_unlearn.registry import Registry
+from dfl_unlearn.registry import Registry, numbered
 from dfl_unlearn.reporting.results.dotted_settings import flatten_settings
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.protocol_registration import numbered
 
 _NOT_OF_THE_PARTITION = ("dataset", "peers", "seed", "backdoor", "features")
 _SAMPLE_LISTS = ("partition.lists", "backdoor.rows")

@@ -19,6 +19,7 @@ from dfl_unlearn.unlearning.requests.correction_dilution import (
     forgotten_rows,
     mean_losses,
 )
+from dfl_unlearn.unlearning.support import support_of
 
 _ROUNDS = 30
 _MOST_CURVES = 7
@@ -99,7 +100,7 @@ def forget_losses_during_gossip(view: ResultsView) -> ForgetLosses | None:
             rows = forgotten_rows(scaled, outcome.request)
             params = run.state.params[[source]]
             levels[name] = float(mean_losses(view.run.model, params, rows)[0])
-    after = getattr(outcome.protocol, "gossip_after", "mix")
+    after = support_of(outcome.protocol).gossip_after
     return ForgetLosses(
         name=f"{outcome.label}, then {after}",
         source=source,

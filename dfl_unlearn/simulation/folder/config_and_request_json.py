@@ -1,9 +1,11 @@
 """JSON serialization of configurations and forget requests."""
 
-from collections.abc import Mapping
-from dataclasses import replace
+import json
+from collections.abc import Container, Mapping
+from dataclasses import fields, is_dataclass, replace
 from typing import Any, cast
 
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.roster import Position
 from dfl_unlearn._core.settings_serialization import settings_to_dicts, stored_fields
 from dfl_unlearn.accounting.ledger.account_names import PositionalId
@@ -13,7 +15,9 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, foreign, tra
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.engine.trainers.support import TrainerSupport
+from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.registry import field_names, is_ours, registered_name
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
@@ -27,6 +31,11 @@ def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
     if config.schedule is not None:
         config = replace(config, schedule=to_listed_schedule(config.schedule))
     _check_registered(config)
+    return describe_config(config)
+
+
+def describe_config(config: SimulationConfig) -> dict[str, Any]:
+    """Return the table of a configuration, even if it cannot be stored."""
     values: dict[str, Any] = settings_to_dicts(
         config, (trainers, fault_models, schedules)
     )
@@ -38,7 +47,37 @@ def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
         values["local"]["use"] = foreign.name_of(config.local)
     if _is_third_party_trainer(config.trainer):
         values["trainer"]["use"] = foreign.name_of(config.trainer)
+    elif not is_dataclass(config.trainer):
+        values["trainer"] = {}
+    name = trainers.find(config.trainer) or registered_name(config.trainer)
+    values["trainer"].setdefault("use", name)
     return values
+
+
+def register_trainer(trainer: Any, beside: Container[type] = ()) -> None:
+    """Register a trainer's class for storage, unless it has a name; see ``name_for``.
+
+    Raises:
+        InvalidArgumentError: If its fields do not suffice to build it again.
+    """
+    kind = type(trainer)
+    if is_ours(trainer) or (is_dataclass(kind) and trainers.find(kind)):
+        return
+    stored = {each.name for each in fields(kind)} if is_dataclass(kind) else None
+    if stored is None or stored != set(field_names(kind) or ()):
+        raise InvalidArgumentError(
+            f"trainer: must be a dataclass to be stored, got {kind.__name__}; add "
+            "@dataclass(frozen=True, kw_only=True) above its definition, and make its "
+            "arguments its fields"
+        )
+    try:
+        json.dumps(settings_to_dicts(trainer))
+    except TypeError as error:
+        raise InvalidArgumentError(
+            "trainer: must have numbers, strings or tuples as fields to be stored, got "
+            f"{validate.safe_repr(trainer)}; move other values out of its fields"
+        ) from error
+    trainers.replace(trainers.name_for(kind, beside), kind)
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
@@ -62,9 +101,8 @@ def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
 
 
 def _check_registered(config: SimulationConfig) -> None:
-    """Reject a configuration with unregistered parts, which cannot be stored."""
-    if not _is_third_party_trainer(config.trainer):
-        trainers.name_of(config.trainer)
+    """Register the trainer, and reject other parts that have no stored name."""
+    register_trainer(config.trainer)
     for model in config.faults.models:
         fault_models.name_of(model)
     schedule = config.schedule
@@ -79,7 +117,7 @@ def _check_registered(config: SimulationConfig) -> None:
 
 
 def _is_third_party_trainer(trainer: object) -> bool:
-    return hasattr(trainer, "trusted") and trainers.find(trainer) is None
+    return is_ours(trainer) and TrainerSupport(trainer).trusted is not None
 
 
 def _third_party_from_dict(given: dict[str, Any]) -> Any:
@@ -91,6 +129,12 @@ def _third_party_from_dict(given: dict[str, Any]) -> Any:
 def _trainer_from_dict(given: dict[str, Any]) -> Any:
     if given["use"] not in trainers and given["use"] in foreign:
         return _third_party_from_dict(given)
+    if (name := given["use"]) not in trainers:
+        shown = validate.safe_repr(name)
+        raise UnknownNameError(
+            f"trainers: {shown} is not registered; import its class, and add "
+            f"@trainers.register({shown}) above its definition"
+        )
     return trainers.build(given.pop("use"), **given)
 
 

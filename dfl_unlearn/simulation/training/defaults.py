@@ -33,6 +33,7 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.depth import convolution_fan_ins, has_sharp_loss
@@ -180,7 +181,8 @@ def _completed(
         changes["local_layers"] = (
             (layers,) if isinstance(layers, str) else tuple(layers)
         )
-    if hasattr(trainer, "calibrate_noise") or getattr(trainer, "private", None):
+    support = TrainerSupport(trainer)
+    if support.calibrate_noise or support.private:
         default = _private_defaults(data, trainer, rounds)
     else:
         is_free = {*changes, *steps}.isdisjoint((*_OWN_STEPS, "optimizer_options"))

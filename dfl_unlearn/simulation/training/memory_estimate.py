@@ -31,7 +31,7 @@ from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, peers_per_
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.scoring.inference import BLOCK_FLOATS, BLOCK_ROWS
 from dfl_unlearn.engine.scoring.per_sample_scores import peers_per_block
-from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.trained_run import TrainedRun
@@ -212,7 +212,7 @@ def peak_training_memory(
         parts.append(
             MemoryComponent(name="models in flight", nbytes=3 * state, remedy=_FEWER)
         )
-    elif optional_method(config.trainer, "combine") or config.faults.liars(data):
+    elif TrainerSupport(config.trainer).combine or config.faults.liars(data):
         heard = _aggregation_memory(data, model, config, topology)
         work = max(work, heard, key=lambda part: part.nbytes)
     if beside:  # the GPU holds the buffers
@@ -307,7 +307,7 @@ def state_buffers_memory(
 
 def _vectors_per_peer(config: SimulationConfig) -> tuple[int, int]:
     """Return the number of vectors besides the model, and of those that are mixed."""
-    single = set(scalar_slots(config.trainer))
+    single = TrainerSupport(config.trainer).numbers
     slots = len(set(slot_names(config)) - single)
     slots += len(stale_slot_names(config)) + (config.faults.own_checkpoints is not None)
     mixed = len(set(config.trainer.mixed) - single)

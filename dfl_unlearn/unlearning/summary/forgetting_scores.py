@@ -41,7 +41,7 @@ from dfl_unlearn.unlearning.summary.forgetting_note import (
     forgetting_note,
 )
 from dfl_unlearn.unlearning.summary.nearest_retained import contradicted_score
-from dfl_unlearn.unlearning.support import optional_method, support_of
+from dfl_unlearn.unlearning.support import support_of
 
 
 def forgets_poison(data: PeerData, request: ResolvedRequest) -> bool:
@@ -68,7 +68,7 @@ def note_on_outcome(
     if outcome.request.is_nothing or outcome.status == "incomplete" or from_scratch:
         return ""
     stronger_setting = ""
-    if suggest := optional_method(outcome.protocol, "stronger_setting"):
+    if suggest := support_of(outcome.protocol).stronger_setting:
         stronger_setting = suggest(outcome.run, outcome.request)
     owner_name = ""
     if owner is not None:

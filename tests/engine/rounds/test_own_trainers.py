@@ -76,6 +76,36 @@ def test_a_field_named_like_an_optional_method_is_only_a_field():
     assert torch.equal(trained(Named()).state.params, trained(DSgd()).state.params)
 
 
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_step_may_subtract_in_place_and_return_the_result_of_gradient(whole):
+    class Subtracts(DSgd):
+        def before(self, rows, work, t):
+            result = work.gradient(t, rows["params"])
+            rows["params"] -= work.rate(t) * result[0]
+            return result if whole else result[1]
+
+    own, ours = (
+        trained(x, block_peers=3, chunk_peers=2) for x in (Subtracts(), DSgd())
+    )
+    torch.testing.assert_close(own.state.params, ours.state.params)
+    np.testing.assert_allclose(own.history.loss, ours.history.loss)
+
+
+def test_a_step_that_replaces_its_rows_or_returns_them_is_refused():
+    class Replaces(DSgd):
+        def before(self, rows, work, t):
+            rows["params"] = 2 * rows["params"]
+
+    class Returns(DSgd):
+        def before(self, rows, work, t):
+            return rows["params"]
+
+    with pytest.raises(InvalidArgumentError, match=r"rows\['params'\].copy_"):
+        trained(Replaces())
+    with pytest.raises(InvalidArgumentError, match="got Tensor; return the result"):
+        trained(Returns())
+
+
 def test_a_combination_of_another_shape_is_refused():
     class Wrong(DSgd):
         def combine(self, heard, t):

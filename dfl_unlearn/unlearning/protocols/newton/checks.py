@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dfl_unlearn.data.forget import ResolvedRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.trainers.interface import optional_method
+from dfl_unlearn.engine.trainers.support import TrainerSupport
 from dfl_unlearn.errors import (
     NumericalError,
     ResidualExceedsCapError,
@@ -77,7 +77,7 @@ def _check_minimizes_training_objective(
 
 def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> None:
     """Reject hyperparameters that require every peer to be available."""
-    own_mass = optional_method(config.trainer, "network") is not None
+    own_mass = TrainerSupport(config.trainer).network is not None
     pushed = config.faults.weight_policy == "push_sum" and not own_mass
     wrong: list[tuple[bool, str, object]] = [
         (
