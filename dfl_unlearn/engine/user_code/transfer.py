@@ -14,7 +14,7 @@ import pickle
 import platform
 import sys
 from contextlib import ExitStack, suppress
-from dataclasses import MISSING, dataclass
+from dataclasses import MISSING, Field, dataclass, is_dataclass
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -24,6 +24,7 @@ import cloudpickle
 from dfl_unlearn.engine.user_code.digest import Digester
 from dfl_unlearn.engine.user_code.named_values import Namespace, members_of
 from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.registry import is_ours
 
 _SCRIPT = ModuleType("__main__")  # a worker's own main module is another program
 
@@ -92,6 +93,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: io.BytesIO, scopes: list[_Scope]) -> None:
         super().__init__(file)
         self._modules = {scope.module for scope in scopes}
+        self._our_fields: dict[Field[Any], type] = {}
         self.globals_ref.update({id(scope.namespace): scope for scope in scopes})
 
     def reducer_override(self, held: Any) -> Any:
@@ -99,11 +101,23 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _missing, ()
         if isinstance(held, ModuleType) and held in self._modules:
             return _own_import, (held.__name__,)
+        if isinstance(held, Field) and held in self._our_fields:
+            # A digest would take a copy of an inherited field for the user's own.
+            return _field_of, (self._our_fields[held], held.name)
+        for base in filter(is_ours, held.__mro__ if isinstance(held, type) else ()):
+            for each in vars(base).get("__dataclass_fields__", {}).values():
+                self._our_fields[each] = base
         reduced = super().reducer_override(held)
         if isinstance(held, type) and reduced is not NotImplemented and reduced[2:]:
             # A copy of a nested class would lose the full name by which it counts.
             members, _ = reduced[2]
             members["__qualname__"] = held.__qualname__
+            # Nor would it have the members that are identical to those of a base.
+            for base in held.__bases__ if is_dataclass(held) else ():
+                shared = vars(held).keys() & vars(base).keys()
+                members |= {
+                    k: x for k in shared if (x := vars(held)[k]) is vars(base)[k]
+                }
         return reduced
 
 
@@ -117,6 +131,10 @@ def _pickled(value: object, scopes: list[_Scope]) -> bytes:
                 undo.callback(cloudpickle.unregister_pickle_by_value, module)
         _Pickler(buffer := io.BytesIO(), scopes).dump(value)
     return buffer.getvalue()
+
+
+def _field_of(kind: type, name: str) -> Any:
+    return vars(kind)["__dataclass_fields__"][name]
 
 
 def _location(scope: Namespace) -> Namespace:
