@@ -30,6 +30,7 @@ from histories.generation import (
 )
 from histories.own_protocols import VARIABLES, ClipAndNoise, FixedRelease, SendsSamples
 from safetensors import safe_open
+from safetensors.torch import load, save
 
 import dfl_unlearn as dfl
 from dfl_unlearn import rng
@@ -328,10 +329,22 @@ def files(is_wanted):
     """Return the contents of some of the run folder's files, without times."""
     found = (x for x in sorted(FOLDER.rglob("*")) if x.is_file() and x.name != "lock")
     return {
-        file.relative_to(FOLDER).as_posix(): TIMES.sub(b"", file.read_bytes())
+        file.relative_to(FOLDER).as_posix(): without_times(file)
         for file in found
         if is_wanted(file)
     }
+
+
+def without_times(file):
+    """Return a file's bytes; a checkpoint has durations, which its checksums cover."""
+    contents = file.read_bytes()
+    if "ckpt" in file.parts and file.suffix == ".safetensors":
+        tensors = load(contents)
+        tensors.pop("history.seconds", None)
+        return save(tensors)
+    if "ckpt" in file.parts:
+        contents = re.sub(rb'"sha256": "\w+"', b"", contents)
+    return TIMES.sub(b"", contents)
 
 
 @contextmanager
