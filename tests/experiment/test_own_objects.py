@@ -2,11 +2,13 @@
 
 from dataclasses import dataclass
 
+import numpy as np
 import pytest
 import torch
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 pytestmark = pytest.mark.usefixtures("temporary_names")
 
@@ -156,3 +158,47 @@ def test_a_sweep_tells_apart_two_trainers_of_one_name(jobs):
     expected = [float(trained(x).state.params.norm(dim=1).mean()) for x in both]
     assert expected[0] != pytest.approx(expected[1])
     assert list(result.to_frame()["norm"]) == pytest.approx(expected)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("temporary_names")
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_method_needs_no_registration(wrapped):
+    @dataclass(frozen=True)
+    class Halve:
+        uses = frozenset({"retain_inputs", "retain_labels"})
+
+        def unlearn(self, task, rng):
+            return LocalWork(task, rng, params=task.params / 2).outcome()
+
+    data = dfl.PeerData.load("gaussian-classes", peers=4)
+    request = dfl.ForgetRequest.samples(1, [0])
+    given = dfl.AtPeer(method=Halve(), gossip_rounds=0) if wrapped else Halve()
+    run = dfl.simulate("ring", data, "logistic", rounds=2)
+    outcome = dfl.unlearn(run, request, given)
+    assert outcome.label.startswith("at-peer.halve")
+    assert not wrapped or outcome.state.params[1].equal(run.state.params[1] / 2)
+    sweep = dfl.benchmark(
+        "ring", data, request=request, protocols=[given], rounds=2, progress=False
+    )
+    assert sweep.to_frame()["test-accuracy"].notna().all()
+
+
+@pytest.mark.usefixtures("temporary_names")
+def test_a_comparison_takes_fields_that_json_lacks():
+    @dataclass(frozen=True)
+    class Clip:
+        bound: float = np.inf
+        optimizer: type = torch.optim.SGD
+
+        def unlearn(self, run, request, rng):
+            peers = dfl.ProtocolContext(self, run, request)
+            peers.adopt(peers.models.clamp(max=self.bound))
+            return peers.outcome()
+
+    data = dfl.PeerData.load("gaussian-classes", peers=4)
+    run = dfl.simulate("ring", data, "logistic", rounds=2)
+    given = [Clip(), Clip(np.float32(0.5)), dfl.FineTune(rounds=np.int64(2))]
+    result = dfl.compare(run, dfl.ForgetRequest.samples(1, [0]), given)
+    assert [each.protocol for each in result.outcomes][:3] == given
+    assert result.outcomes[0].state.params.equal(run.state.params)

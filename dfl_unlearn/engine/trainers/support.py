@@ -44,7 +44,8 @@ class TrainerSupport:
       of ``mixed``.
     * ``numbers``: names of the ``slots`` that are scalars, shape ``(k, 1)``.
     * ``participants(rng, n, t)``: the mask, shape ``(N,)``, of the peers that train in
-      round t. Only their work counts, and a server exchanges models only with them.
+      round t. Only their work counts, and a server exchanges models only with them, so
+      ``before`` must train through ``work.sampled_steps``.
     * ``check_network(topology)``: raises if it cannot train on that topology.
     * ``network(topology)``: maps a round's topology to the ``Topology`` whose weights
       it mixes with. ``weight_policy="push_sum"`` then only makes senders keep
