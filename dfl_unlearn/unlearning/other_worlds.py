@@ -104,19 +104,20 @@ def _with_other_samples(
 ) -> PeerData:
     """Return the data with each forgotten sample moved towards a retained one.
 
-    A ``share`` of 1 replaces it, and also gives it another class.
+    A ``share`` of 1 replaces it, and also gives it another class. A text is always
+    replaced, and a graph's node keeps its inputs, which are only its public index.
     """
     data, is_forgotten = run.data, request.mask(run.data)
     gone = torch.from_numpy(np.flatnonzero(is_forgotten))
     kept = torch.from_numpy(np.flatnonzero(data.keep & ~is_forgotten))
-    is_graph = isinstance(run.model, ModelWithData) and not run.model.reads_texts
-    if is_graph or not len(kept):  # a graph's samples name its nodes, each once
+    if not len(kept):
         return data
     others = kept[torch.randint(len(kept), gone.shape, generator=draws)]
     inputs, labels = data.store.inputs.clone(), data.store.labels.clone()
-    if share == 1:
+    holds_data = isinstance(run.model, ModelWithData)
+    if run.model.reads_texts or (share == 1 and not holds_data):
         inputs[gone] = inputs[others]
-    elif inputs.is_floating_point() and data.layout is None:
+    elif inputs.is_floating_point() and data.layout is None and not holds_data:
         inputs[gone] = inputs[gone].lerp(inputs[others], share)
     if share == 1 and request.kind != "class":  # the labels of a class are public
         is_classes = data.num_classes > 1 and not run.model.reads_texts

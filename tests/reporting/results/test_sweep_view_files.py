@@ -87,7 +87,7 @@ def test_a_folder_without_a_sweep_is_named(tmp_path):
 
 def test_another_format_is_refused(root):
     change(root, format=99)
-    with pytest.raises(UnsupportedFormatError, match="have a format up to 11, got 99"):
+    with pytest.raises(UnsupportedFormatError, match="have a format up to 12, got 99"):
         SweepView.open(root)
 
 
