@@ -188,10 +188,10 @@ def check(device: str) -> int:
     config.placement.check()
     print(f"{config.placement.name} against the CPU, torch {torch.__version__}")
     # The noise of a request depends on the run's settings; here it must be equal.
-    settings = attempt_identity.config_to_dict
+    settings = attempt_identity.describe_config
     same_noise = patch.object(
         attempt_identity,
-        "config_to_dict",
+        "describe_config",
         lambda config: settings(replace(config, device="cpu")),
     )
     failures = []

@@ -44,9 +44,9 @@ def network(*between):
 
 @pytest.fixture(autouse=True)
 def same_noise_on_both_devices(monkeypatch):
-    public = attempt_identity.config_to_dict
+    public = attempt_identity.describe_config
     monkeypatch.setattr(
-        attempt_identity, "config_to_dict", lambda c: public(replace(c, device="cpu"))
+        attempt_identity, "describe_config", lambda c: public(replace(c, device="cpu"))
     )
 
 

@@ -80,9 +80,9 @@ def network(loss="cross-entropy"):
 
 @pytest.fixture(autouse=True)
 def few_steps_and_the_same_noise_on_both_devices(monkeypatch):
-    public = attempt_identity.config_to_dict
+    public = attempt_identity.describe_config
     monkeypatch.setattr(
-        attempt_identity, "config_to_dict", lambda c: public(replace(c, device="cpu"))
+        attempt_identity, "describe_config", lambda c: public(replace(c, device="cpu"))
     )
     monkeypatch.setattr(natural_gradient_refit, "_STEPS", 12)
     monkeypatch.setattr(relearn_time, "MOST_BATCHES", 2)

@@ -537,7 +537,7 @@ def test_faults_of_peers_that_are_not_there_are_refused(command, tmp_path):
 
 DATA = {
     "NaN": (
-        {"inputs": np.where(np.arange(80).reshape(20, 4) == 51, np.nan, 0.0)},
+        {"inputs": np.where(np.arange(80).reshape(20, 4) == 55, np.nan, 0.0)},
         r"DataError: peer \d, sample \d+: feature 3 is NaN",
     ),
     "inf": (

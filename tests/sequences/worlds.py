@@ -20,6 +20,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.newton.local_models_variant import (
     NoisedCorrectionVariant,
 )
+from dfl_unlearn.unlearning.second_world import SecondWorld
 
 ONE_PEER = ("release", "view")
 
@@ -77,7 +78,7 @@ class Step:
 @contextmanager
 def observed(step, base, request_id):
     """Record an event in ``step``; couple its releases with those of ``base``."""
-    logs, send = [], NoisedCorrectionVariant.send
+    logs, send, check = [], NoisedCorrectionVariant.send, SecondWorld.check
     release, normal, begin = (
         GaussianRelease.__call__,
         RngTree.normal,
@@ -130,7 +131,19 @@ def observed(step, base, request_id):
         step.first_model = models[0].clone()
         return models
 
+    def checked(self, outcome):
+        """The package's own repetitions publish nothing, and know no coupling."""
+        if base is not None:
+            return
+        with (
+            mock.patch.object(GaussianRelease, "__call__", release),
+            mock.patch.object(RngTree, "normal", normal),
+            mock.patch.object(MessageLog, "__init__", begin),
+        ):
+            check(self, outcome)
+
     with (
+        mock.patch.object(SecondWorld, "check", checked),
         mock.patch.object(NoisedCorrectionVariant, "send", sent),
         mock.patch.object(GaussianRelease, "__call__", released),
         mock.patch.object(RngTree, "normal", drawn),

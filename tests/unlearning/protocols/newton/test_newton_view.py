@@ -144,7 +144,7 @@ class Careless:
         transport = run.transport()
         if self.early:
             transport.exchange("model", 8)
-        GaussianRelease(sensitivity=1.0, noise_std=3.8)(
+        noised = GaussianRelease(sensitivity=1.0, noise_std=3.8)(
             run.state.params[0],
             ledger=run.ledger,
             request_id=request.request_id,
@@ -172,7 +172,7 @@ class Careless:
             run=run,
             request=request,
             protocol=self,
-            state=run.state,
+            state=replace(run.state, params=noised.repeat(run.state.n, 1)),
             certificate=certificate,
             cost=Cost(),
             ledger=run.ledger,
